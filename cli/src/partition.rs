@@ -85,6 +85,16 @@ pub enum Command {
         #[arg(long, group = "what")]
         unpin: bool,
     },
+    /// Continue a partition that has permanently lost its majority from its best surviving replica. Without --lost,
+    /// only report what may be lost.
+    Recover {
+        /// Partition ID, `etcd`, or `meta` for the cluster's metadata.
+        #[arg(value_parser = |text: &str| if text == "meta" { Ok(0) } else { parse_id(text) })]
+        id: u32,
+        /// Comma-separated names of the nodes that will never run again with their data.
+        #[arg(long, value_name = "NODES", value_delimiter = ',')]
+        lost: Vec<String>,
+    },
     /// Explain why partitions cannot be merged, and what to do instead.
     #[command(alias = "merge-back")]
     Merge {
@@ -107,11 +117,12 @@ impl Command {
                 let [from, to, leader] = [from, to, leader].map(Option::unwrap_or_default);
                 move_one(
                     &connection,
-                    v1::MoveRequest { id: id.into(), from, to, leader, unpin, timeout_ms: 0 },
+                    v1::MoveRequest { id: id.into(), from, to, leader, unpin, ..Default::default() },
                     &mut report,
                 )
                 .await?
             }
+            Command::Recover { id, lost } => recover(&connection, id.into(), lost, &mut report).await?,
             Command::Merge { .. } => return Err(Failure::Local(NO_MERGE.into())),
         };
         match format {
@@ -201,6 +212,36 @@ async fn move_one(
         current = list(connection).await?;
     };
     Ok(current)
+}
+
+async fn recover(
+    connection: &Connection,
+    id: u64,
+    lost: Vec<String>,
+    report: &mut String,
+) -> Result<v1::PartitionList, Failure> {
+    let call = |channel, timeout_ms| {
+        let request = v1::MoveRequest { id, recover: true, lost: lost.clone(), timeout_ms, ..Default::default() };
+        async move { Connection::partitioning(channel).r#move(request).await }
+    };
+    connection.call(Repeat::Never, call).await?;
+    let mut progress = Progress::new();
+    let leader = loop {
+        let groups = crate::cluster::get_status(connection).await?.groups;
+        if let Some(leader) = groups.into_iter().find(|group| group.id == id).and_then(|group| group.leader) {
+            break leader;
+        }
+        progress.show("waiting for the survivor to lead; the recovery continues if this command is interrupted");
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    let (group, next) = match id {
+        0 => ("the meta group".into(), "The lost nodes are being removed."),
+        _ => (name(id), "Then remove each lost member: maree-db-cli cluster remove-node NAME --force"),
+    };
+    *report = format!(
+        "Recovered {group}, which {leader} now leads.\nRecover any other partition that has no leader. {next}\n"
+    );
+    list(connection).await
 }
 
 /// Waits until a drained node's partitions have moved to other nodes, or until the planner stops moving them.

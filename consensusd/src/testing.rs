@@ -167,6 +167,7 @@ impl Follower {
         config.cluster.election_timeout_min_ms = 1_800_000;
         config.cluster.election_timeout_max_ms = 3_600_000;
         let mut start = Start {
+            takeover: None,
             group: FIRST_DATA_GROUP,
             replica: state.replica,
             parent: None,

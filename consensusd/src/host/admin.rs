@@ -16,6 +16,7 @@ use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::stable::members::{
     AuditRecord, Job, JobKind, MembersAction, MembersError, MembersErrorKind, MembersReply, MembersRequest,
 };
+use mareedb_ipc::wire::stable::partition::PartitionAction;
 
 /// Maximum number of pending requests.
 const PENDING_MAX: usize = 64;
@@ -69,6 +70,12 @@ enum Evaluation {
 impl Host {
     pub(super) fn members_requested(&mut self, call: Call, request: MembersRequest) {
         let now = self.now();
+        if let MembersAction::Partition(PartitionAction::Recover { group, lost }) = &request.action
+            && group.is_meta()
+        {
+            let result = self.recover_meta(lost, now);
+            return self.replies.members(call, result.map(|()| Vec::new()));
+        }
         if self.requests.len() >= PENDING_MAX {
             let error = not_ready("too many membership requests are pending");
             return self.replies.members(call, Err(error));
@@ -111,7 +118,10 @@ impl Host {
         let mut remaining = Vec::new();
         for mut pending in requests {
             // A split is complete only when the new partition has a leader.
-            let is_partition = matches!(pending.request.action, MembersAction::Partition(_));
+            let is_partition = match &pending.request.action {
+                MembersAction::Partition(action) => !matches!(action, PartitionAction::Recover { .. }),
+                _ => false,
+            };
             let evaluation = if pending.is_written && !is_partition {
                 Evaluation::Reply(Ok(()))
             } else if changes.is_some() {

@@ -36,6 +36,7 @@ impl Host {
         if has_first && self.groups.registered(FIRST_DATA_GROUP).is_none() && !self.recovery.is_dropped(first) {
             self.register_and_start_replica(FIRST_DATA_GROUP, first, None);
         }
+        self.start_takeovers();
         if self.is_sole_survivor() {
             for (child, parent) in self.uncloned_children() {
                 self.register_and_start_replica(child, InitialCluster::replica(child, me), Some(parent));
@@ -152,6 +153,7 @@ impl Host {
             etcd: self.initial_etcd_record(replica),
             is_initial_member: bootstrap.is_initial_member(),
             recovers: bootstrap.is_recovering() || self.is_sole_survivor(),
+            takeover: self.takeover(group),
             level: bootstrap.saved_level(),
             founder: bootstrap.is_founder(),
             state: self.recovery.stored(group).cloned(),

@@ -22,9 +22,28 @@ pub struct PartitionReports {
     /// Partitions for which the sender requests a heartbeat, because its replica has just started or is behind the
     /// leader's report.
     pub behind: Vec<GroupId>,
-    /// The sender's etcd settings, if it serves that API. Otherwise the message ends before this field.
+    /// The sender's etcd settings, if it serves that API. Otherwise the message may end before this field.
     #[serde(skip)]
     pub etcd: Option<EtcdSettings>,
+    /// While a member is offline, the sender's replicas of the meta group and of the partitions without a leader. The
+    /// message ends before this field if there are none. Added in release 0.4.
+    #[serde(skip)]
+    pub survivors: Vec<Survivor>,
+}
+
+/// A replica from which its group could be recovered.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survivor {
+    /// The replica's group.
+    pub group: GroupId,
+    /// The replica's id.
+    pub replica: ReplicaId,
+    /// The last entry of its log, or `None` if it is empty.
+    pub last: Option<LogPosition>,
+    /// Whether the replica is not in quarantine.
+    pub is_intact: bool,
+    /// The nodes of the voters in its log: one set, or two during joint consensus.
+    pub voters: Vec<Vec<NodeId>>,
 }
 
 /// The settings of a node that serves the etcd API.
@@ -107,7 +126,12 @@ impl PartitionReport {
 impl PartitionReports {
     /// Encodes the reports for a frame.
     pub fn encode(&self) -> Bytes {
-        if self.etcd.is_some() { encode(&(self, &self.etcd)) } else { encode(self) }.into()
+        match (&self.etcd, &self.survivors[..]) {
+            (None, []) => encode(self),
+            (etcd, []) => encode(&(self, etcd)),
+            (etcd, survivors) => encode(&(self, etcd, survivors)),
+        }
+        .into()
     }
 
     /// Decodes the reports, ignoring fields added by newer versions.
@@ -116,7 +140,8 @@ impl PartitionReports {
     /// Returns an error if the bytes are not a valid encoding.
     pub fn decode(bytes: &[u8]) -> Result<PartitionReports, WireError> {
         let (reports, rest): (PartitionReports, _) = decode_first(bytes)?;
-        let etcd = if rest.is_empty() { None } else { decode_first(rest)?.0 };
-        Ok(PartitionReports { etcd, ..reports })
+        let (etcd, rest) = if rest.is_empty() { (None, rest) } else { decode_first(rest)? };
+        let survivors = if rest.is_empty() { Vec::new() } else { decode_first(rest)?.0 };
+        Ok(PartitionReports { etcd, survivors, ..reports })
     }
 }

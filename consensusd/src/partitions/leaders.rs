@@ -1,7 +1,7 @@
 //! Tracks the nodes' reports on the partitions that they lead.
 
 use super::Reports;
-use crate::messages::partition_report::{EtcdSettings, PartitionReport, PartitionReports};
+use crate::messages::partition_report::{EtcdSettings, PartitionReport, PartitionReports, Survivor};
 use crate::rpc::peers::OFFLINE_MS;
 use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::{GroupId, NodeId};
@@ -87,6 +87,12 @@ impl Leaders {
     /// Returns the etcd settings of each node that has reported, or `None` for a node that does not serve that API.
     pub fn etcd_settings(&self) -> BTreeMap<NodeId, Option<&EtcdSettings>> {
         self.nodes.iter().map(|(node, (message, _))| (*node, message.etcd.as_ref())).collect()
+    }
+
+    /// Returns the survivors in a node's message, or none if that is older than `within_ms`.
+    pub fn survivors(&self, node: NodeId, now: u64, within_ms: u64) -> &[Survivor] {
+        let last = self.nodes.get(&node).filter(|_| self.has_reported_within(node, now, within_ms));
+        last.map_or(&[], |(message, _)| &message.survivors)
     }
 
     /// A node's largest lag in the partitions in which it votes, in milliseconds.

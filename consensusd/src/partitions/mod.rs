@@ -8,6 +8,7 @@ pub mod etcd;
 mod leader_balance;
 pub mod leaders;
 pub mod plan;
+pub mod recovery;
 pub mod requests;
 pub mod splits;
 pub mod steps;

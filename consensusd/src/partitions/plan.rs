@@ -90,8 +90,12 @@ impl<'a> Planner<'a> {
                     planner.copying.insert(*group);
                 }
             }
-            let is_changeable =
-                |report: &&PartitionReport| !record.is_pending && !report.is_splitting && !splitting.contains(group);
+            let is_changeable = |report: &&PartitionReport| {
+                !record.is_pending
+                    && !report.is_splitting
+                    && !splitting.contains(group)
+                    && !metadata.recoveries.contains_key(group)
+            };
             planner.changeable.extend(report.filter(is_changeable).map(|report| (*group, report)));
         }
         let healthy = |report: &PartitionReport| {

@@ -1,6 +1,7 @@
 //! Validates operators' partition requests. A request is either rejected with a reason before anything changes, or
 //! updates the metadata in one transaction.
 
+use super::recovery::{self, Online};
 use super::{Reports, splits};
 use crate::members::requests::{precondition_failed, unknown_member};
 use crate::members::{Metadata, Observations, PartitionRecord, Role};
@@ -11,6 +12,7 @@ use mareedb_ipc::wire::{GroupId, NodeId};
 
 /// The result of evaluating a request.
 #[derive(Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "a decision is returned once and never stored")]
 pub enum Decision {
     /// The metadata already satisfies the request.
     Done,
@@ -28,7 +30,7 @@ pub fn evaluate(
     action: &PartitionAction,
     metadata: &Metadata,
     reports: &Reports<'_>,
-    observed: &Observations,
+    (observed, online): (&Observations, &Online<'_>),
 ) -> Result<Decision, MembersError> {
     let mut next = metadata.clone();
     match action {
@@ -48,6 +50,7 @@ pub fn evaluate(
             }
             (record.leader, record.is_leader_pinned) = (Some(node), true);
         }
+        PartitionAction::Recover { group, lost } => next = recovery::start(metadata, reports, online, *group, lost)?,
         PartitionAction::Unpin { group } => {
             let record = record(&mut next, *group)?;
             (record.is_leader_pinned, record.are_replicas_pinned) = (false, false);
@@ -62,7 +65,7 @@ fn node(metadata: &Metadata, name: &str) -> Result<NodeId, MembersError> {
     Ok(metadata.by_name(name).ok_or_else(|| unknown_member(name))?.0)
 }
 
-fn record(metadata: &mut Metadata, group: GroupId) -> Result<&mut PartitionRecord, MembersError> {
+pub(super) fn record(metadata: &mut Metadata, group: GroupId) -> Result<&mut PartitionRecord, MembersError> {
     let record = metadata.partitions.get_mut(&group).filter(|record| !record.is_pending);
     record.ok_or_else(|| {
         MembersError::new(MembersErrorKind::NotFound, format!("there is no partition {}", group.label()), LIST_REMEDY)

@@ -2,7 +2,7 @@
 
 use super::append_stream::IncomingStream;
 use super::{AcceptPolicy, Candidacy, Replica, SnapshotSources};
-use crate::messages::raft::{AppendRequest, Membership};
+use crate::messages::raft::{AppendRequest, Membership, era};
 use crate::rpc::frame::{Frame, Request, Response, Route};
 use crate::rt;
 use crate::storage::unexpected_response;
@@ -43,6 +43,14 @@ impl Replica {
             self.respond(addr, route, call, Response::Rejected(reason));
             return;
         }
+        if self.is_from_lost_replica(route.from, &request) {
+            return self.respond(
+                addr,
+                route,
+                call,
+                Response::Rejected("the group was recovered without the sender".into()),
+            );
+        }
         if let Request::Append(request) | Request::Stream { request, .. } = &request {
             self.0.leader_hint.lock().append_received(request.vote.term, route.from);
         }
@@ -80,6 +88,20 @@ impl Replica {
                 });
             }
         }
+    }
+
+    /// REC-6: returns whether a request comes from a replica that a recovery has left behind. Raft's response would
+    /// tell it the new term, after which the lost majority could win an election and overwrite the recovered log.
+    fn is_from_lost_replica(&self, from: ReplicaId, request: &Request) -> bool {
+        let vote = match request {
+            Request::Append(request) | Request::Stream { request, .. } => &request.vote,
+            Request::Vote(request) | Request::PreVote(request) | Request::FastVote(request) => &request.vote,
+            Request::Transfer { from: vote, .. } | Request::Snapshot { finish: Some((vote, _)), .. } => vote,
+            _ => return false,
+        };
+        era(vote.term) < self.log().last().map_or(0, |last| era(last.term))
+            && self.0.raft.members().location(from).is_none()
+            && !planted("lost-replica-answered")
     }
 
     /// LIVE-8: returns whether a request is a pre-vote that would disrupt an active partition leader. Raft would grant
@@ -321,7 +343,9 @@ fn broken() -> Response {
 mod tests {
     use super::*;
     use crate::members::InitialCluster;
-    use crate::messages::raft::VoteRequest;
+    use crate::messages::raft::{VoteRequest, next_era};
+    use crate::partitions::steps::membership;
+    use crate::replica::start::Takeover;
     use crate::testing::{self, END, Follower, LEADER};
     use mareedb_ipc::wire::FIRST_DATA_GROUP;
 
@@ -353,6 +377,24 @@ mod tests {
         assert_eq!(permits.available_permits(), 0);
         while permits.available_permits() < WAITING_MAX {
             tokio::task::yield_now().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn rec_6_a_survivor_keeps_the_requests_of_lost_replicas_from_raft() {
+        let state = testing::state(FIRST_DATA_GROUP);
+        let metadata = crate::members::testing::metadata_of(3);
+        let members = membership(&metadata, vec![[state.replica].into()], [(state.replica, testing::ME)].into_iter());
+        let takeover = Takeover { term: next_era(END.term), members };
+        let survivor = Follower::start_with(state, |start| start.takeover = Some(takeover.clone())).await;
+        let (replica, from) = (&survivor.replica, InitialCluster::replica(FIRST_DATA_GROUP, LEADER));
+        replica.raft().wait_for(|status| status.members.all().count() == 1).await;
+        assert!(!takeover.is_due(replica.log().last()));
+        // An unknown sender of the new era may have been added since.
+        for (term, forwarded) in [(END.term + 1_000, 0), (takeover.term + 1, 1)] {
+            let (peer, route) = (testing::hello("10.0.0.1:7001", "0.4.0"), Route { from, ..replica.route() });
+            replica.on_request(&peer, "a", route, 1, Request::Vote(VoteRequest::campaign(term, from, None)));
+            assert_eq!(WAITING_MAX - replica.0.request_permits.available_permits(), forwarded, "REC-6");
         }
     }
 

@@ -1,7 +1,7 @@
 //! Starts a replica from the state that storaged recovered. This is the only way to start a replica.
 
 use crate::members::{EtcdRecord, InitialCluster, Member};
-use crate::messages::raft::{Membership, ReplicaLocation};
+use crate::messages::raft::{Membership, ReplicaLocation, next_era};
 use crate::raft::catch_up::CatchingUp;
 use crate::raft::last_contact::Contact;
 use crate::raft::log_store::LogStore;
@@ -46,6 +46,8 @@ pub struct Start {
     pub is_initial_member: bool,
     /// Whether this node continues as the only member because a majority is lost (REC-2).
     pub recovers: bool,
+    /// The recovery of this group alone, if this replica is its survivor.
+    pub takeover: Option<Takeover>,
     /// The cluster's format level, as saved on this node.
     pub level: u32,
     /// Whether this node campaigns immediately in a new group. The other nodes leave the first election to it.
@@ -62,6 +64,22 @@ pub struct Start {
     pub link: Arc<LogLink>,
     /// The peer RPC client.
     pub rpc: Arc<PeerRpc>,
+}
+
+/// The membership with which a survivor continues its group.
+#[derive(Clone)]
+pub struct Takeover {
+    /// The lowest term for the new membership.
+    pub term: u64,
+    /// The new membership, in which only the survivor votes.
+    pub members: Membership,
+}
+
+impl Takeover {
+    /// Whether a log that ends at `last` has data, but not the new membership.
+    pub fn is_due(&self, last: Option<LogPosition>) -> bool {
+        last.is_some_and(|last| last.term < self.term)
+    }
 }
 
 /// A started replica.
@@ -142,18 +160,24 @@ fn skip_lost_revisions() -> EntryBody {
     EntryBody::Normal(stamp.prepend_to(&encode_command(&Command::Advance { to: Revision(0) })))
 }
 
-/// REC-2: makes this replica the group's only member by appending a membership entry. Entries that only other replicas
+/// REC-2: makes this replica the group's only voter by appending a membership entry. Entries that only other replicas
 /// acknowledged are lost. Every entry in the local log becomes committed, whether or not it was before.
-async fn force_single_member(start: &Start, state: &mut ReplicaState) -> Result<(), String> {
+async fn force_single_voter(
+    start: &Start,
+    state: &mut ReplicaState,
+    takeover: Option<&Takeover>,
+) -> Result<(), String> {
     let last = state.last.or(state.applied.last_applied);
     let last = last.ok_or("the replica has no data to recover from")?;
     // Use a term in which this replica has not voted, so that it can vote for itself.
-    let term = state.vote.map_or(0, |(vote, _)| vote.term).max(last.term) + 1;
+    let term = state.vote.map_or(0, |(vote, _)| vote.term).max(last.term);
+    let term = takeover.map_or(term + 1, |takeover| takeover.term.max(next_era(term)));
     let vote = Vote { term, voted_for: Some(state.replica), committed: false };
 
     let own = initial_locations(&start.formed, start.group).into_values().filter(|location| location.node == start.me);
     let own = own.map(|location| (state.replica, location)).collect();
-    let mut bodies = vec![EntryBody::Membership(encode(&Membership::from_voters(own)).into())];
+    let members = takeover.map_or_else(|| Membership::from_voters(own), |takeover| takeover.members.clone());
+    let mut bodies = vec![EntryBody::Membership(encode(&members).into())];
     if start.level >= PARTITION_LEVEL {
         // LEASE-5: revisions that are ahead of the wall clock increase by one, so the lost nodes may already have
         // issued the next ones.
@@ -223,12 +247,13 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
     if let Some(membership) = initial_members {
         state.last = Some(initialize_log(&start, &membership).await);
     }
-    if start.recovers {
-        force_single_member(&start, &mut state).await?;
+    let takeover = start.takeover.as_ref().filter(|it| it.is_due(state.last.or(state.applied.last_applied)));
+    let is_forced = start.recovers || takeover.is_some();
+    if is_forced {
+        force_single_voter(&start, &mut state, takeover).await?;
     }
     let local_generation = start.link.generation();
-    let clean =
-        !fresh && !start.recovers && is_clean(&state, local_generation, start.generation, start.is_state_trusted);
+    let clean = !fresh && !is_forced && is_clean(&state, local_generation, start.generation, start.is_state_trusted);
     let restored = restored(&state, clean);
     let cache = usize::try_from(start.config.storage.log_cache_bytes / 2).unwrap_or(usize::MAX);
     let peer = start.rpc.message_max();

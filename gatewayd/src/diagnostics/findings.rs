@@ -175,7 +175,7 @@ fn rejected(input: &DiagnosticInput<'_>, me: &NodeIdentity, reason: &Reason) -> 
 /// Returns a finding if a partition or the etcd group has too few online voters for a quorum.
 fn partition_without_quorum(view: &ClusterView) -> Option<v1::Reason> {
     let lost = view.data_groups().iter().filter(|group| has_lost_majority(view, group)).map(|group| group.id);
-    lost.clone().next()?;
+    let recover = format!("maree-db-cli partition recover {}", lost.clone().next()?.label());
     let which = some_of(lost);
     let explanation = "The affected keys cannot be read or written. Other partitions remain available. No acknowledged writes \
          are lost.";
@@ -184,8 +184,9 @@ fn partition_without_quorum(view: &ClusterView) -> Option<v1::Reason> {
     Some(
         found
             .with_summary(format!("Too few replicas of {which} are online"), explanation)
-            .with_command("Check which nodes hold the replicas:", "maree-db-cli partition list")
-            .with_runbook(LOST_MAJORITY),
+            .with_command("List the affected keys and their nodes:", "maree-db-cli partition list")
+            .with_command("If those nodes are permanently lost, review a recovery:", recover)
+            .with_runbook("docs/runbooks/lost-partition.md"),
     )
 }
 

@@ -40,6 +40,8 @@ pub(super) async fn move_one(
         to: params.text("to").unwrap_or_default(),
         leader: params.text("leader").unwrap_or_default(),
         unpin: params.flag("unpin")?,
+        recover: params.flag("recover")?,
+        lost: params.text("lost").iter().flat_map(|names| names.split_terminator(',')).map(String::from).collect(),
         timeout_ms: params.timeout_ms(),
     };
     params.finish()?;

@@ -1,11 +1,12 @@
 //! Partition administration (docs/partitions.md), shared by REST and gRPC: listing, splitting and moving.
 
-use crate::auth::Caller;
+use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::router::Router;
 use crate::service::cluster::ClusterAdmin;
 use crate::view::{count_voters, node_name};
+use mareedb_api::values::Power;
 use mareedb_api::{ApiError, SCHEMA_VERSION, v1};
-use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
+use mareedb_ipc::wire::stable::command::{PARTITION_LEVEL, SCALE_LEVEL};
 use mareedb_ipc::wire::stable::members::MembersAction;
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, PartitionAction};
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
@@ -75,7 +76,8 @@ async fn change(
     let deadline = cluster.router.deadline(timeout_ms)?;
     if !cluster.router.is_bft() {
         // A leader at an earlier format level would not understand the request.
-        cluster.router.await_level(PARTITION_LEVEL, deadline).await?;
+        let level = if matches!(action, PartitionAction::Recover { .. }) { SCALE_LEVEL } else { PARTITION_LEVEL };
+        cluster.router.await_level(level, deadline).await?;
     }
     cluster.change_members(caller, MembersAction::Partition(action), deadline).await?;
     let until = deadline.min(Instant::now() + VIEW_TIMEOUT);
@@ -107,9 +109,18 @@ pub(crate) async fn move_partition(
     caller: &Caller,
     request: v1::MoveRequest,
 ) -> Result<v1::PartitionList, ApiError> {
-    let v1::MoveRequest { id, from, to, leader, unpin, timeout_ms } = request;
+    let v1::MoveRequest { id, from, to, leader, unpin, timeout_ms, recover, lost } = request;
+    // The route has checked only this node's policy, which is all there is while the meta group has no majority.
+    if !(recover && id == 0) {
+        let (operator, deadline) = (Requirement::Privilege(Power::Operator), cluster.router.deadline(timeout_ms)?);
+        cluster.router.allow(caller, "operator", operator, ReadConsistency::Linearizable, deadline).await?;
+    }
     let group = GroupId(u32::try_from(id).map_err(|_| ApiError::bad_request(format!("invalid partition id: {id}")))?);
     let action = match (from.is_empty(), to.is_empty(), leader.is_empty(), unpin) {
+        (true, true, true, false) if recover => PartitionAction::Recover { group, lost },
+        _ if recover || !lost.is_empty() => {
+            return Err(ApiError::bad_request("a recovery takes only `recover` and `lost`"));
+        }
         (false, false, true, false) => PartitionAction::Move { group, from, to: to.clone() },
         (true, true, false, false) => PartitionAction::Lead { group, node: leader.clone() },
         (true, true, true, true) => PartitionAction::Unpin { group },
@@ -121,10 +132,11 @@ pub(crate) async fn move_partition(
     };
     let is_visible = |it: &v1::PartitionStatus| {
         let has_replica = it.replicas_pinned && (it.arriving.contains(&to) || it.voters.contains(&to));
-        it.id == id
-            && (has_replica
-                || it.preferred_leader.as_ref() == Some(&leader)
-                || (unpin && !it.replicas_pinned && !it.leader_pinned))
+        recover
+            || it.id == id
+                && (has_replica
+                    || it.preferred_leader.as_ref() == Some(&leader)
+                    || (unpin && !it.replicas_pinned && !it.leader_pinned))
     };
     change(cluster, caller, action, timeout_ms, is_visible).await
 }

@@ -132,8 +132,8 @@ fn read_log(config: &Config) -> Result<(Survivor, OtherMembers), String> {
         partitions.iter().find(|group| !survey.groups.iter().any(|end| end.group == **group && end.last.is_some()))
     {
         return Err(format!(
-            "the node has no replica of partition {}, but recovery requires all partitions. Use a node that holds \
-             all of them, or restore a backup into a new cluster: docs/partitions.md",
+            "the node has no replica of partition {}, but recovery requires all partitions. Start all surviving \
+             nodes, and use maree-db-cli partition recover: docs/runbooks/lost-partition.md",
             group.label()
         ));
     }

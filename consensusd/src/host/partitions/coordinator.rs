@@ -10,7 +10,7 @@ use crate::messages::partition_report::PartitionReport;
 use crate::messages::raft::Membership;
 use crate::partitions::requests::{self, Decision};
 use crate::partitions::steps::{self, Step};
-use crate::partitions::{Reports, etcd, plan, splits};
+use crate::partitions::{Reports, etcd, plan, recovery, splits};
 use crate::rpc::frame::{Request, Response, Route};
 use crate::rt;
 use bytes::Bytes;
@@ -94,19 +94,21 @@ impl Host {
             return Err(requests::split_error(at, *reason));
         }
         let reports = self.partitions.leaders.all_current(now);
+        let online = self.online_survivors(now);
         let is_for_etcd = match action {
             PartitionAction::Split { .. } => false,
             PartitionAction::Move { group, .. }
             | PartitionAction::Lead { group, .. }
+            | PartitionAction::Recover { group, .. }
             | PartitionAction::Unpin { group } => group.is_etcd(),
         };
         if is_for_etcd || metadata.has_native_records() {
-            return requests::evaluate(action, metadata, &reports, observed);
+            return requests::evaluate(action, metadata, &reports, (observed, &online));
         }
         let Some(first) = self.with_first_record(metadata) else {
             return Ok(Decision::Wait("the membership change to finish".into()));
         };
-        Ok(match requests::evaluate(action, &first, &reports, observed)? {
+        Ok(match requests::evaluate(action, &first, &reports, (observed, &online))? {
             Decision::Wait(_) => Decision::Write(first),
             decision => decision,
         })
@@ -153,6 +155,7 @@ impl Host {
         let voters = self.desired_voters(metadata, observed, me);
         let (coordinator, reports) = (&mut self.partitions.coordinator, self.partitions.leaders.all_current(now));
         let mut next = metadata.clone();
+        recovery::finish(&mut next, &reports);
         for (parent, at, reason) in splits::finish(&mut next, &reports) {
             tracing::warn!(group = %parent, "{}", requests::split_error(&at, reason).message);
             coordinator.rejected_splits.insert(parent, (at, reason, now));
@@ -209,7 +212,10 @@ impl Host {
             let Some(record) = metadata.partitions.get(&group).filter(|record| !record.is_pending) else {
                 continue;
             };
-            if coordinator.in_flight.len() >= STEPS_MAX || coordinator.in_flight.contains(&group) {
+            if metadata.recoveries.contains_key(&group)
+                || coordinator.in_flight.len() >= STEPS_MAX
+                || coordinator.in_flight.contains(&group)
+            {
                 continue;
             }
             let is_requested = coordinator

@@ -179,6 +179,9 @@ impl Host {
                 members: Bytes::new(),
             })));
         }
+        if let Some(split) = super::survivors::missed_split(metadata, state, replica.raft().leading_term()?) {
+            return Some(Command::BeginSplit(Box::new(split)));
+        }
         let (child, record) = child.filter(|(child, _)| Some(*child) > last)?;
         // The nodes can differ after a recovery. Do not split then, because the child would wait for lost nodes.
         let members = replica.raft().members();

@@ -9,6 +9,7 @@ mod leader;
 mod recovery;
 mod reports;
 mod sleep;
+mod survivors;
 
 use super::Host;
 use super::events::Event;
@@ -59,6 +60,8 @@ pub(super) struct Partitions {
     heartbeats: heartbeats::Heartbeats,
     elections: elections::Elections,
     coordinator: coordinator::Coordinator,
+    /// The recovery of the meta group that an operator has requested from this node.
+    meta_takeover: Option<crate::replica::start::Takeover>,
     /// Whether the survivor of a recovery has logged that it is missing a partition.
     has_logged_gap: std::cell::Cell<bool>,
 }

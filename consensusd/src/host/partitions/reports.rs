@@ -142,6 +142,7 @@ impl Host {
             partitions,
             behind,
             etcd: self.own_etcd_settings(),
+            survivors: self.survivors(now),
         };
         let frame = Frame::PartitionReports(reports.encode());
         for addr in self.member_addrs() {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Op, Txn};
 use mareedb_ipc::wire::stable::members::{AUDIT_RECORD_PREFIX, AuditRecord, ETCD_RECORD_KEY, POLICY_RECORD_KEY};
-use mareedb_ipc::wire::{GroupId, NodeId, RandomId, WireError, decode_first, encode};
+use mareedb_ipc::wire::{GroupId, NodeId, RandomId, ReplicaId, WireError, decode_first, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -25,6 +25,7 @@ const LICENCE: &str = "licence";
 const PARTITION: &str = "partition/";
 const PLACEMENT: &str = "placement";
 const PREDECESSORS: &str = "predecessors";
+const RECOVERIES: &str = "recoveries";
 const ZONES: &str = "zones";
 const VERSION: u8 = 1;
 /// Number of metadata changes after which an audit record is overwritten.
@@ -128,6 +129,8 @@ pub struct Metadata {
     pub etcd: Option<Box<EtcdRecord>>,
     /// The `zones` record: the `cluster.zone` of each member that has one.
     pub zones: BTreeMap<NodeId, String>,
+    /// The `recoveries` record: for each partition that is being recovered, the survivor and its lowest new term.
+    pub recoveries: BTreeMap<GroupId, (ReplicaId, u64)>,
 }
 
 fn value<T: Serialize>(record: &T) -> Bytes {
@@ -152,6 +155,7 @@ impl Metadata {
             predecessors: Vec::new(),
             etcd: None,
             zones: BTreeMap::new(),
+            recoveries: BTreeMap::new(),
         }
     }
 
@@ -179,6 +183,7 @@ impl Metadata {
         let (mut nodes, mut licence) = (BTreeMap::new(), String::new());
         let (mut partitions, mut placement) = (BTreeMap::new(), PartitionSettings::default());
         let (mut predecessors, mut etcd, mut zones) = (Vec::new(), None, BTreeMap::new());
+        let mut recoveries = BTreeMap::new();
         for (key, value) in items {
             // Skip keys written by newer versions.
             let Ok(key) = std::str::from_utf8(key) else {
@@ -196,6 +201,8 @@ impl Metadata {
                 predecessors = parse(value)?;
             } else if key == ETCD_RECORD_KEY {
                 etcd = Some(parse(value)?);
+            } else if key == RECOVERIES {
+                recoveries = parse(value)?;
             } else if key == ZONES {
                 zones = parse(value)?;
             } else if key == LICENCE {
@@ -214,6 +221,7 @@ impl Metadata {
             predecessors,
             etcd,
             zones,
+            recoveries,
         }))
     }
 
@@ -238,6 +246,9 @@ impl Metadata {
         }
         if self.predecessors != before.predecessors {
             txn.success.push(Op::Put { key: PREDECESSORS.into(), value: value(&self.predecessors) });
+        }
+        if self.recoveries != before.recoveries {
+            txn.success.push(Op::Put { key: RECOVERIES.into(), value: value(&self.recoveries) });
         }
         if self.zones != before.zones {
             txn.success.push(Op::Put { key: ZONES.into(), value: value(&self.zones) });

@@ -336,7 +336,7 @@ pub fn check_partitions(
                 None => format!("partition {} has no leader, so {name} cannot leave it", group.label()),
             },
             "Start the partition's nodes first (see maree-db-cli partition list). If most of them are permanently \
-             lost, restore a backup.",
+             lost, run: maree-db-cli partition recover ID",
         )),
     }
 }

@@ -130,7 +130,7 @@ fn chain_reports() {
 #[test]
 fn reports_and_requests_about_partitions() {
     use crate::messages::partition_report::{
-        EtcdLimits, EtcdSettings, PartitionReport, PartitionReports, ReportedReplica,
+        EtcdLimits, EtcdSettings, PartitionReport, PartitionReports, ReportedReplica, Survivor,
     };
     use mareedb_ipc::wire::partition::PartitionSettings;
     use mareedb_ipc::wire::stable::partition::SplitRejection;
@@ -157,12 +157,24 @@ fn reports_and_requests_about_partitions() {
         partitions: vec![report],
         behind: vec![GroupId(5)],
         etcd: None,
+        survivors: Vec::new(),
     };
     let bytes = hex("05 0103 06 010208 01  02 03 0209 01 010107 01070101 ac02 01040102 00 01 01016d 09 01  0105");
     assert_eq!(reports.encode(), bytes);
     assert_eq!(PartitionReports::decode(&bytes).unwrap(), reports);
     let etcd = Some(EtcdSettings { url: "u".into(), limits: EtcdLimits { quota_bytes: 7, history_ms: 8 } });
     let (reports, bytes) = (PartitionReports { etcd, ..reports }, [&bytes[..], &hex("01 0175 07 08")].concat());
+    assert_eq!(reports.encode(), bytes);
+    assert_eq!(PartitionReports::decode(&bytes).unwrap(), reports);
+    let survivors = vec![Survivor {
+        group: GroupId(2),
+        replica: ReplicaId(3),
+        last: Some(AT),
+        is_intact: true,
+        voters: vec![vec![NodeId(4)]],
+    }];
+    let (reports, bytes) =
+        (PartitionReports { survivors, ..reports }, [bytes, hex("01 02 03 010209 01 010104")].concat());
     assert_eq!(reports.encode(), bytes);
     let later = [&bytes[..], b"more"].concat();
     assert_eq!(PartitionReports::decode(&later).unwrap(), reports);

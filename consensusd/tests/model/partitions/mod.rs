@@ -2,6 +2,7 @@
 //! larger than any test machine could run.
 
 mod placement;
+mod recovery;
 
 use mareedb_consensusd::members::testing::{healthy_node, metadata_of};
 use mareedb_consensusd::members::{Metadata, NodeState, Observation, Observations, PartitionRecord, Role};
@@ -227,7 +228,8 @@ impl Model {
     }
 
     fn request(&self, action: PartitionAction) -> Result<Decision, String> {
-        requests::evaluate(&action, &self.metadata, &self.reports(), &self.observations).map_err(|error| error.message)
+        requests::evaluate(&action, &self.metadata, &self.reports(), (&self.observations, &BTreeMap::new()))
+            .map_err(|error| error.message)
     }
 }
 

@@ -54,8 +54,8 @@ pub(crate) fn for_grpc(path: &str) -> Rule {
         ("Vitals", "Read") => Rule::Needs("monitor", Requirement::Stats, ReadConsistency::Local),
         ("Cluster", "TransferLeadership" | "AddNode" | "RemoveNode" | "CancelJob" | "Finalize") => OPERATOR,
         ("Cluster", "InstallLicence" | "DrainNode" | "SetGuard") | ("Trust", "Seal") => OPERATOR,
-        ("Partitioning", "Split" | "Move") => OPERATOR,
-        ("Trust", "Rebuild" | "Release") => REPAIR,
+        ("Partitioning", "Split") => OPERATOR,
+        ("Trust", "Rebuild" | "Release") | ("Partitioning", "Move") => REPAIR,
         ("Backups", "Begin" | "Read" | "Restore" | "AbandonRestore") => BACKUP,
         ("Auth", "Get" | "Change" | "Acts") => ADMIN,
         _ => Rule::Unlisted,
@@ -76,7 +76,8 @@ pub(crate) fn for_rest(method: &Method, path: &str) -> Rule {
         ["v1", "txn" | "watch" | "retention"] | ["v1", "leases" | "locks", ..] => KEYS,
         ["v1", "cluster" | "bft" | "tamperlock"] => STATUS,
         ["v1", "cluster", "partitions"] => PARTITIONS,
-        ["v1", "cluster", "partitions", "split" | "move"] => OPERATOR,
+        ["v1", "cluster", "partitions", "split"] => OPERATOR,
+        ["v1", "cluster", "partitions", "move"] => REPAIR,
         ["v1", "tamperlock", _, "checkpoint" | "receipt" | "proof" | "consistency" | "tile", ..]
         | ["v1", "tamperlock", "receipt"] => PROOF,
         ["cluster" | "metrics"]

@@ -16,6 +16,7 @@ use mareedb_ipc::wire::stable::members;
 use mareedb_ipc::wire::stable::members::{
     Job, MembersAction, MembersError, MembersErrorKind, MembersReply, MembersRequest,
 };
+use mareedb_ipc::wire::stable::partition::PartitionAction;
 use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
 use mareedb_ipc::wire::{META_GROUP, NodeId};
 use std::time::Duration;
@@ -198,7 +199,13 @@ impl ClusterAdmin {
 
     async fn send_to_leader(&self, request: &MembersRequest, deadline: Instant) -> Result<MembersReply, AttemptError> {
         let reply = async {
-            let leader = if self.router.is_bft() { Leader::Local } else { self.router.leader_of(META_GROUP)? };
+            let recovers_meta =
+                matches!(request.action, MembersAction::Partition(PartitionAction::Recover { group: META_GROUP, .. }));
+            let leader = if self.router.is_bft() || recovers_meta {
+                Leader::Local
+            } else {
+                self.router.leader_of(META_GROUP)?
+            };
             match leader {
                 Leader::Local => Ok(self.router.calls().members(request.clone()).await),
                 Leader::Remote(leader, addr) => {

@@ -253,6 +253,7 @@ fn commands_and_operations_of_level_4() {
         (PartitionAction::Move { group, from: "a".into(), to: "b".into() }, "01 02 0161 0162"),
         (PartitionAction::Lead { group, node: "a".into() }, "02 02 0161"),
         (PartitionAction::Unpin { group }, "03 02"),
+        (PartitionAction::Recover { group, lost: vec!["a".into()] }, "04 02 01 0161"),
     ]);
 }
 

@@ -62,6 +62,13 @@ pub enum PartitionAction {
         /// The partition.
         group: GroupId,
     },
+    /// Continues a group that has lost its majority from its best surviving replica. Since level 5.
+    Recover {
+        /// The partition, or the meta group.
+        group: GroupId,
+        /// Names of the nodes that the operator declares permanently lost.
+        lost: Vec<String>,
+    },
 }
 
 impl fmt::Display for PartitionAction {
@@ -75,6 +82,7 @@ impl fmt::Display for PartitionAction {
                 write!(out, "have {node} lead partition {}", group.0)
             }
             PartitionAction::Unpin { group } => write!(out, "unpin partition {}", group.0),
+            PartitionAction::Recover { group, lost } => write!(out, "recover {group} without {}", lost.join(", ")),
         }
     }
 }

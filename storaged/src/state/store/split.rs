@@ -11,7 +11,7 @@ use crate::state::chain::Leaves;
 use crate::state::error::StoreError;
 use crate::state::keys;
 use crate::state::records::digest::{is_in_digest, pair_hash};
-use crate::state::records::{StateRecord, VersionRef};
+use crate::state::records::{Partitioning, StateRecord, VersionRef};
 use crate::state::replica::Replica;
 use crate::state::tree::{Changes, Tree, after_prefix};
 use bytes::Bytes;
@@ -72,6 +72,11 @@ fn init_child_state(tree: &Arc<Tree>) -> Result<(), StoreError> {
     tree.flush()
 }
 
+/// Returns the child of the split in progress, unless it was created from a state that this replica never had (REC-3).
+fn cloneable_child(partition: &Partitioning) -> Option<GroupId> {
+    partition.splitting.as_ref().filter(|it| !it.members.is_empty()).map(|it| it.child)
+}
+
 /// Returns the shortest key that is greater than `before` and at most `key`.
 fn shortest_separator(before: &[u8], key: &[u8]) -> Bytes {
     let common = before.iter().zip(key).take_while(|(a, b)| a == b).count();
@@ -101,7 +106,7 @@ impl Store {
         let Ok(parent) = self.replica(group) else {
             return;
         };
-        let Some(child) = parent.with_state(|state| Some(state.partition.splitting.as_ref()?.child)) else {
+        let Some(child) = parent.with_state(|state| cloneable_child(&state.partition)) else {
             return;
         };
         if self.0.clones.lock().contains_key(&child)
@@ -187,7 +192,7 @@ impl Store {
                     last_split: partition.last_split,
                     is_splitting: partition.splitting.is_some(),
                     is_sweeping: partition.sweep_from.is_some(),
-                    cloneable_children: clones.chain(partition.splitting.as_ref().map(|it| it.child)).collect(),
+                    cloneable_children: clones.chain(cloneable_child(partition)).collect(),
                 })
             })
         };

@@ -1,0 +1,60 @@
+//! Tests the recovery of a single partition.
+
+use super::*;
+use mareedb_consensusd::messages::partition_report::Survivor;
+use mareedb_consensusd::partitions::recovery;
+
+const GROUP: GroupId = GroupId(1);
+
+fn five_replicas() -> Model {
+    let mut model = Model::new(1, 5, 1, 0);
+    model.metadata.placement.spread = Some(5);
+    model.converge();
+    model
+}
+
+/// Requests a recovery while the first nodes are online. `logs` has the term, index and integrity of their replicas.
+fn recover(model: &Model, logs: &[(u64, u64, bool)], lost: &[u64]) -> Result<Metadata, String> {
+    let survivor = |(node, &(term, index, is_intact))| {
+        let replica = model.metadata.partitions[&GROUP].on(node).unwrap().id;
+        let voters = vec![(1..=5).map(NodeId).collect()];
+        (node, [Survivor { group: GROUP, replica, last: Some(LogPosition { term, index }), is_intact, voters }])
+    };
+    let survivors: Vec<_> = (1..).map(NodeId).zip(logs).map(survivor).collect();
+    let online = survivors.iter().map(|(node, own)| (*node, &own[..])).collect();
+    let lost: Vec<_> = lost.iter().map(|node| format!("node{node}")).collect();
+    recovery::start(&model.metadata, &Reports::new(), &online, GROUP, &lost).map_err(|error| error.message)
+}
+
+#[test]
+fn rec_5_a_recovery_needs_a_lost_majority_and_names_the_best_survivor_first() {
+    let (model, log) = (five_replicas(), (1, 9, true));
+    for (logs, lost, expected) in [
+        (&[log; 3][..], &[4, 5][..], "a majority of the voters of partition 1 is online"),
+        (&[(2, 7, true), log], &[], "from node1, whose log ends at entry 7 of term 2"),
+        (&[(2, 7, false), log], &[4, 5], "from node2, whose log ends at entry 9 of term 1"),
+        (&[log; 2], &[2, 3, 4, 5], "node2 is online"),
+        (&[(1, 9, false)], &[2, 3, 4, 5], "no online node has an intact"),
+    ] {
+        let error = recover(&model, logs, lost).expect_err("REC-5");
+        assert!(error.contains(expected), "{error}");
+    }
+    let led = model.request(PartitionAction::Recover { group: GROUP, lost: vec!["node5".into()] });
+    assert!(led.unwrap_err().contains("has a leader"));
+}
+
+#[test]
+fn other_replicas_are_dropped_only_once_the_survivor_leads_and_a_pending_split_follows_it() {
+    let mut model = five_replicas();
+    let Ok(Decision::Write(splitting)) = model.request(PartitionAction::Split { at: "m".into() }) else { panic!() };
+    model.metadata = splitting;
+    let mut metadata = recover(&model, &[(1, 9, true), (1, 8, true)], &[3, 4, 5]).unwrap();
+    recovery::finish(&mut metadata, &Reports::new());
+    assert_eq!(metadata.partitions, model.metadata.partitions);
+
+    let ((survivor, term), (_, report)) = (metadata.recoveries[&GROUP], model.groups.get_mut(&GROUP).unwrap());
+    (report.term, report.voters) = (term, vec![vec![survivor]]);
+    recovery::finish(&mut metadata, &model.reports());
+    assert_eq!([1, 2, 3].map(|node| metadata.replicas_on(NodeId(node))), [2, 0, 0]);
+    assert_eq!(Vec::from_iter(metadata.recoveries.into_keys()), [GroupId(2)]);
+}

@@ -19,7 +19,7 @@ const BOUNDARY_BYTES_MAX: usize = 256;
 const SHOWN_BYTES: usize = 32;
 const NO_MERGE: &str = "partitions cannot be merged: each has its own log and TamperLock chain, and these cannot be \
      combined.\n       An idle partition uses almost no resources. To return to a single partition, restore a \
-     backup into a new cluster: see docs/partitions.md.";
+     backup into a new cluster with --single-partition: see docs/partitions.md.";
 
 /// The id of the group that holds the keys of the etcd API.
 pub const ETCD_GROUP: u32 = 1 << 30;

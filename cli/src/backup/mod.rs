@@ -67,6 +67,9 @@ pub struct Backup {
     /// After a successful backup to a directory, delete all but the newest N backups of this cluster.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     keep: Option<u16>,
+    /// Leave out the partitions that have no leader, instead of failing. The backup is then marked as partial.
+    #[arg(long, conflicts_with = "keep")]
+    partial: bool,
     #[command(flatten)]
     key: KeyOption,
     #[command(subcommand)]
@@ -128,6 +131,14 @@ fn progress(activity: &'static str) -> impl FnMut(&v1::BackupMoment, Counts) {
     }
 }
 
+/// Describes the keys that a partial backup lacks.
+fn missing(moment: &v1::BackupMoment) -> Vec<String> {
+    let ends = moment.partitions.iter().skip(1).map(|next| &next.start[..]).chain([&b""[..]]);
+    let ranges = moment.partitions.iter().zip(ends).filter(|(it, _)| it.missing);
+    let keys = ranges.map(|(it, end)| crate::partition::keys(&it.start, end));
+    keys.chain(moment.etcd_missing.then(|| "the etcd key space".into())).collect()
+}
+
 fn summary_json(path: &Path, Summary { moment, counts, resumed_at }: &Summary) -> serde_json::Value {
     serde_json::json!({
         "file": path.to_string_lossy(),
@@ -140,6 +151,7 @@ fn summary_json(path: &Path, Summary { moment, counts, resumed_at }: &Summary) -
         "data_bytes": counts.data_bytes,
         "file_bytes": counts.file_bytes,
         "resumed_at_record": resumed_at,
+        "missing": missing(moment),
         "etcd": moment.etcd.map(|etcd| serde_json::json!({
             "revision": etcd.revision.to_string(),
             "keys": counts.etcd_keys,
@@ -158,8 +170,9 @@ fn summary_text(label: &str, path: &Path, Summary { moment, counts, resumed_at }
     let etcd = moment.etcd.map_or(String::new(), |v1::EtcdMoment { revision, .. }| {
         format!("\netcd key space: {} keys, {} leases, as of revision {revision}", counts.etcd_keys, counts.etcd_leases)
     });
+    let lacks = missing(moment).iter().map(|keys| format!("\nPARTIAL: it lacks {keys}")).collect::<Vec<_>>().concat();
     format!(
-        "{label}: {}, {} keys, {} leases, {}\nas of {}, revision {}, taken from {} in cluster {}{etcd}{resumed}",
+        "{label}: {}, {} keys, {} leases, {}\nas of {}, revision {}, taken from {} in cluster {}{etcd}{resumed}{lacks}",
         path.display(),
         counts.keys,
         counts.leases,
@@ -217,7 +230,9 @@ fn prepare_path(dir: &Path) -> PathBuf {
 /// cluster may be empty by accident. A resumed backup can be older than one that completed before it.
 fn supersedes(new: &Summary, other: &Path, secret: Option<&[u8]>) -> bool {
     backup::open(other, secret).is_ok_and(|other| {
+        // A partial backup must not take the place of a complete one among those that are kept.
         other.moment.cluster_id == new.moment.cluster_id
+            && !backup::is_partial(&other.moment)
             && (new.resumed_at == 0 || precedes(&other.moment, &new.moment))
     })
 }
@@ -235,9 +250,20 @@ fn remove_part(part: &Path) -> bool {
     backup::lock_idle_part(part).is_some_and(|_lock| std::fs::remove_file(part).is_ok())
 }
 
-async fn back_up_to_file(client: &Client, path: &Path, secret: Option<&[u8]>) -> Result<Summary, Failure> {
+async fn back_up_to_file(
+    client: &Client,
+    path: &Path,
+    secret: Option<&[u8]>,
+    partial: bool,
+) -> Result<Summary, Failure> {
     let (part, kept) = (backup::part_of(path), backup::kept_name(path));
-    match client.backup(path, secret, progress("backing up")).await {
+    let progress = progress("backing up");
+    let result = if partial {
+        client.backup_available(path, secret, progress).await
+    } else {
+        client.backup(path, secret, progress).await
+    };
+    match result {
         Ok(summary) => {
             if let Some(kept) = kept.filter(|kept| kept.exists()) {
                 let kept = kept.display();
@@ -295,11 +321,12 @@ async fn back_up_to_stream(
     mut stream: File,
     name: &Path,
     secret: Option<&[u8]>,
+    partial: bool,
 ) -> Result<Summary, Failure> {
     let (summary, mut file) = until_signal(async {
         let dir = tempfile::tempdir().map_err(|error| local(&std::env::temp_dir(), error))?;
         let path = dir.path().join("backup");
-        let summary = Box::pin(back_up_to_file(client, &path, secret)).await?;
+        let summary = Box::pin(back_up_to_file(client, &path, secret, partial)).await?;
         Ok((summary, File::open(&path).map_err(|error| local(&path, error))?))
     })
     .await?;
@@ -326,6 +353,9 @@ fn cat(existing: &ExistingBackup, prefix: &[u8], space: Space) -> Result<Exit, F
     let input = Input::open(&existing.file)?;
     let failed = |error: FileError| file_failure(&input.name, &error);
     let summary = backup::verify(&input.path(), secret.as_deref(), |_, _| {}).map_err(failed)?;
+    for keys in missing(&summary.moment) {
+        output::to_stderr(&format!("note: the backup is partial, and lacks {keys}\n"));
+    }
     match (space, summary.counts.etcd_keys) {
         (Space::Native, keys @ 1..) => {
             output::to_stderr(&format!("note: the backup also has {keys} etcd keys, which --space etcd prints\n"))
@@ -396,8 +426,14 @@ impl Backup {
                 return Err(Failure::Usage("cannot write a backup to a terminal: specify a file or use a pipe".into()));
             }
             Some(Destination::Stream(stream)) => {
-                let summary =
-                    back_up_to_stream(&with_members(connect()?).await?, stream, &given, secret.as_deref()).await?;
+                let summary = back_up_to_stream(
+                    &with_members(connect()?).await?,
+                    stream,
+                    &given,
+                    secret.as_deref(),
+                    self.partial,
+                )
+                .await?;
                 output::to_stderr(&(summary_text("backed up", &given, &summary) + "\n"));
                 return Ok(Exit::Success);
             }
@@ -415,7 +451,7 @@ impl Backup {
         // Only backups that are complete by now may be deleted. Otherwise, overlapping runs would delete each other's.
         let mut existing = backups_in(&given, "");
         let mut path = file.unwrap_or_else(|| prepare_path(&given));
-        let summary = back_up_to_file(&client, &path, secret.as_deref()).await?;
+        let summary = back_up_to_file(&client, &path, secret.as_deref(), self.partial).await?;
         if given.is_dir() && summary.resumed_at > 0 {
             // A resumed backup contains no writes made after its snapshot time, so a later timestamp in its name would
             // be misleading.

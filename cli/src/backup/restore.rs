@@ -24,6 +24,12 @@ pub struct Restore {
     /// Skip the users in the backup. If the cluster has no users of its own, anyone can then access the restored keys.
     #[arg(long, conflicts_with = "abandon")]
     without_users: bool,
+    /// Put all keys into one partition, instead of recreating the backup's partitions.
+    #[arg(long, conflicts_with = "abandon")]
+    single_partition: bool,
+    /// Accept a partial backup. The partitions that it lacks stay empty.
+    #[arg(long, conflicts_with = "abandon")]
+    partial: bool,
     #[command(flatten)]
     key: KeyOption,
 }
@@ -49,7 +55,8 @@ async fn abandon(client: &Client, format: Format) -> Result<Exit, Failure> {
             }
             let part = keys.map_or(format!("{records} records"), |keys| format!("{keys} keys"));
             output::to_stderr(
-                "note: a new restore can replace the partial data until a client writes to this cluster\n",
+                "note: a new restore can replace the partial data until a client writes to this cluster, unless it \
+                 has several partitions\n",
             );
             output::line(&format!("abandoned: the cluster is serving again, with only {part} from the backup"))
         }
@@ -84,27 +91,33 @@ impl Restore {
         // Inspect the entire file first, so that a backup that is corrupt or exceeds a limit leaves the cluster
         // untouched.
         let inspected = backup::inspect(&input.path(), secret.as_deref(), progress("verifying"));
-        let inspected = inspected.map_err(|error| file_failure(&input.name, &error))?;
+        let mut inspected = inspected.map_err(|error| file_failure(&input.name, &error))?;
+        let mut options = backup::RestoreOptions::default();
+        (options.single_partition, options.partial) = (self.single_partition, self.partial);
+        if self.single_partition {
+            inspected.merge_partitions();
+        }
         let client = with_members(connection).await?;
         let users = if self.without_users { Users::LeaveOut } else { Users::Restore };
         let keeps_own_users =
             client.check_restore(&inspected, users).await.map_err(|error| check_failure(error, &inspected))?;
-        let summary = match client.restore(&input.path(), secret.as_deref(), users, progress("restoring")).await {
-            Ok(summary) => summary,
-            Err(BackupError::File(error)) => return Err(file_failure(&input.name, &error)),
-            Err(BackupError::Cluster(error)) => {
-                if !matches!(
-                    error.code(),
-                    Some(ErrorCode::PreconditionFailed | ErrorCode::Unauthenticated | ErrorCode::PermissionDenied)
-                ) {
-                    output::to_stderr(
-                        "note: the restore is incomplete. Run the same command to resume it. maree-db-cli cluster \
+        let summary =
+            match client.restore_with(&input.path(), secret.as_deref(), users, options, progress("restoring")).await {
+                Ok(summary) => summary,
+                Err(BackupError::File(error)) => return Err(file_failure(&input.name, &error)),
+                Err(BackupError::Cluster(error)) => {
+                    if !matches!(
+                        error.code(),
+                        Some(ErrorCode::PreconditionFailed | ErrorCode::Unauthenticated | ErrorCode::PermissionDenied)
+                    ) {
+                        output::to_stderr(
+                            "note: the restore is incomplete. Run the same command to resume it. maree-db-cli cluster \
                          status may show the cause.\n",
-                    );
+                        );
+                    }
+                    return Err(error.into());
                 }
-                return Err(error.into());
-            }
-        };
+            };
         let policy = <v1::Policy as prost::Message>::decode(summary.moment.policy.clone()).unwrap_or_default();
         let users_skipped = keeps_own_users || (self.without_users && !policy.users.is_empty());
         if users_skipped {

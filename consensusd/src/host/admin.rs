@@ -119,7 +119,9 @@ impl Host {
         for mut pending in requests {
             // A split is complete only when the new partition has a leader.
             let is_partition = match &pending.request.action {
-                MembersAction::Partition(action) => !matches!(action, PartitionAction::Recover { .. }),
+                MembersAction::Partition(action) => {
+                    !matches!(action, PartitionAction::Recover { .. } | PartitionAction::Place { .. })
+                }
                 _ => false,
             };
             let evaluation = if pending.is_written && !is_partition {

@@ -51,6 +51,10 @@ pub fn evaluate(
             (record.leader, record.is_leader_pinned) = (Some(node), true);
         }
         PartitionAction::Recover { group, lost } => next = recovery::start(metadata, reports, online, *group, lost)?,
+        PartitionAction::Place { group, .. } if metadata.pending_child(*group).is_some() => {
+            return Ok(Decision::Wait(format!("{group} to finish its split")));
+        }
+        PartitionAction::Place { group, nodes } => place(&mut next, *group, nodes)?,
         PartitionAction::Unpin { group } => {
             let record = record(&mut next, *group)?;
             (record.is_leader_pinned, record.are_replicas_pinned) = (false, false);
@@ -117,6 +121,21 @@ pub fn split_error(at: &[u8], reason: SplitRejection) -> MembersError {
             "Choose a split key that keeps both keys on the same side, or wait until such keys have expired.",
         ),
     }
+}
+
+fn place(metadata: &mut Metadata, group: GroupId, names: &[String]) -> Result<(), MembersError> {
+    let nodes = names.iter().map(|name| node(metadata, name)).collect::<Result<Vec<_>, _>>()?;
+    if metadata.placement.spread.is_none() || nodes.is_empty() || nodes.iter().any(|it| !metadata.nodes[it].may_vote())
+    {
+        return Err(precondition_failed(format!("{group} cannot have its voters on these nodes"), LIST_REMEDY));
+    }
+    let mut placed = record(metadata, group)?.clone();
+    placed.replicas.iter_mut().filter(|it| it.role == Role::Voter).for_each(|it| it.role = Role::Leaving);
+    for node in nodes {
+        placed.set_role(group, node, Role::Voter, &mut metadata.cluster.next_replica);
+    }
+    metadata.partitions.insert(group, PartitionRecord { are_replicas_pinned: true, ..placed });
+    Ok(())
 }
 
 /// Moves a voter between nodes in the metadata. Returns the condition to wait for if the move cannot start yet.

@@ -159,7 +159,10 @@ impl Router {
             // MEM-6: a node that does not know the operation would crash on it.
             self.await_watch_level(deadline).await?;
         }
-        let key = first_key(txn);
+        let key = match write.partition {
+            Some(partition) if !partition.group.is_etcd() => partition.range.start.clone(),
+            _ => first_key(txn),
+        };
         self.check_disk_space(&key, txn).map_err(|mut error| {
             if write.idempotency.is_some() {
                 error.message.push_str("; if this was a retry, an earlier attempt may have been applied");

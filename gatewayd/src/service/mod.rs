@@ -47,7 +47,7 @@ impl Services {
         let locks = LockService::new(router.clone(), kv.clone(), leases.clone(), watches.clone());
         let cluster = ClusterAdmin::new(router.clone());
         let auth = AuthService::new(router.clone(), cluster.clone());
-        let backups = BackupService::new(router.clone(), kv.clone(), auth.clone());
+        let backups = BackupService::new(router.clone(), kv.clone(), auth.clone(), cluster.clone());
         let etcd = etcd::EtcdService::new(router.clone(), &watches);
         Arc::new(Services { kv, leases, watches, locks, cluster, auth, backups, etcd })
     }

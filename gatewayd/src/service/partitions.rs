@@ -66,7 +66,7 @@ pub(crate) fn list(router: &Router) -> Result<v1::PartitionList, ApiError> {
 }
 
 /// Sends an action to the coordinator and waits briefly until this node's view reflects it.
-async fn change(
+pub(super) async fn change(
     cluster: &ClusterAdmin,
     caller: &Caller,
     action: PartitionAction,

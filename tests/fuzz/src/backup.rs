@@ -59,6 +59,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let records =
         [Record::Lease(v1::backup_record::Lease { lease: 1, ttl_ms: 100, by: String::new() }), Record::Item(item)];
     let page = v1::BackupPage {
+        partition: Default::default(),
         records: records.map(|record| v1::BackupRecord { record: Some(record), left_ms: 5 }).into(),
         next: None,
     };

@@ -128,7 +128,7 @@ async fn invalid_backup_is_rejected_with_a_reason_and_changes_nothing() {
     for (file, cause) in [
         (intact[..intact.len() / 2].to_vec(), "is truncated"),
         (with_byte(2_000_000, 0xff), "damaged or edited at byte"),
-        (with_byte(8, 3), "format 3"),
+        (with_byte(8, 4), "format 4"),
         (b"SQLite format 3\0".to_vec(), "not a Maree-DB backup"),
         (intact.clone(), "the cluster is not empty"),
     ] {

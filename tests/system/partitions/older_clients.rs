@@ -20,7 +20,7 @@ async fn a_backup_is_complete_for_a_client_that_drops_the_parts_field() {
     run_ok(node, &["put", "z", "2"]);
     let connection = Connection::new(vec![node.grpc()], TIMEOUT);
     let begin = connection.call(Repeat::Read, async |channel, timeout_ms| {
-        Connection::backups(channel).begin(v1::BeginBackupRequest { timeout_ms, supports_etcd: false }).await
+        Connection::backups(channel).begin(v1::BeginBackupRequest { timeout_ms, ..Default::default() }).await
     });
     let moment = v1::BackupMoment { parts: Default::default(), ..begin.await.unwrap().into_inner() };
     run_ok(node, &["put", "z-after", "3"]);

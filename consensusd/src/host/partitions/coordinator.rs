@@ -100,6 +100,7 @@ impl Host {
             PartitionAction::Move { group, .. }
             | PartitionAction::Lead { group, .. }
             | PartitionAction::Recover { group, .. }
+            | PartitionAction::Place { group, .. }
             | PartitionAction::Unpin { group } => group.is_etcd(),
         };
         if is_for_etcd || metadata.has_native_records() {

@@ -1,6 +1,7 @@
 //! Backup and restore, including the conversion between public API messages and state machine records.
 
 mod etcd;
+mod layout;
 pub mod partitions;
 
 use crate::auth::{Caller, ReadConsistency};
@@ -8,6 +9,7 @@ use crate::limits::admission::Kind;
 use crate::limits::sizes::{check_length, etcd_key_bytes_max};
 use crate::router::{Router, restoring, unexpected_response};
 use crate::service::auth::AuthService;
+use crate::service::cluster::ClusterAdmin;
 use crate::service::kv::KvService;
 use crate::service::kv::convert::to_item;
 use crate::service::watch::check_cluster;
@@ -70,17 +72,24 @@ pub(crate) struct BackupService {
     router: Arc<Router>,
     kv: Arc<KvService>,
     auth: Arc<AuthService>,
+    cluster: Arc<ClusterAdmin>,
     /// Whether a restore was in progress at the last check.
     is_restoring: AtomicBool,
     recent_backups: RecentBackups,
 }
 
 impl BackupService {
-    pub(super) fn new(router: Arc<Router>, kv: Arc<KvService>, auth: Arc<AuthService>) -> Arc<BackupService> {
+    pub(super) fn new(
+        router: Arc<Router>,
+        kv: Arc<KvService>,
+        auth: Arc<AuthService>,
+        cluster: Arc<ClusterAdmin>,
+    ) -> Arc<BackupService> {
         Arc::new(BackupService {
             router,
             kv,
             auth,
+            cluster,
             is_restoring: AtomicBool::default(),
             recent_backups: RecentBackups::default(),
         })
@@ -135,16 +144,18 @@ impl BackupService {
         })
     }
 
-    async fn pin(&self, supports_etcd: bool, deadline: Instant) -> Result<Pins, ApiError> {
+    async fn pin(&self, request: &v1::BeginBackupRequest, deadline: Instant) -> Result<Pins, ApiError> {
         let has_etcd = self.has_etcd(deadline).await?;
         if has_etcd
             || self.router.view().is_some_and(|view| view.partitions().iter().any(|group| group.partition.is_some()))
         {
-            return self.pin_parts(has_etcd, supports_etcd, deadline).await;
+            return self.pin_parts(has_etcd, request, deadline).await;
         }
         let (only, query) = (self.router.partition_of(b""), LocalQueryKind::BeginBackup);
         match self.router.query_partition(&only, query, ReadConsistency::Linearizable, deadline).await? {
-            LocalQueryResponse::BeginBackup(native) => Ok(Pins { native, etcd: None, parts: Bytes::new() }),
+            LocalQueryResponse::BeginBackup(native) => {
+                Ok(Pins { native, etcd: None, parts: Bytes::new(), partitions: Vec::new(), etcd_missing: false })
+            }
             _ => Err(unexpected_response()),
         }
     }
@@ -156,8 +167,8 @@ impl BackupService {
         request: v1::BeginBackupRequest,
     ) -> Result<v1::BackupMoment, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
-        let Pins { native: moment, etcd, parts } = loop {
-            match self.pin(request.supports_etcd, deadline).await {
+        let Pins { native: moment, etcd, parts, partitions, etcd_missing } = loop {
+            match self.pin(&request, deadline).await {
                 Ok(pins) => break pins,
                 Err(error) if crate::router::is_outdated(&error) && Instant::now() < deadline => {
                     self.router.wait_to_retry(POLL_INTERVAL, deadline).await
@@ -166,6 +177,8 @@ impl BackupService {
             }
         };
         Ok(v1::BackupMoment {
+            partitions,
+            etcd_missing,
             parts,
             etcd,
             cluster_id: self.router.cluster_id(),
@@ -205,6 +218,7 @@ impl BackupService {
             .await?
         {
             LocalQueryResponse::Backup(records, next) => Ok(v1::BackupPage {
+                partition: Bytes::new(),
                 records: records.into_iter().map(|record| to_message(record, false)).collect(),
                 next,
             }),
@@ -242,6 +256,9 @@ impl BackupService {
             records: records.collect::<Result<_, _>>()?,
             is_last: request.last,
         };
+        if !request.partition.is_empty() {
+            return self.restore_partition(&request.partition, step, deadline).await.map_err(step_error);
+        }
         // ACCESS-4: a step without records verifies that the cluster is empty and keeps it empty.
         if let Some(policy) = policy {
             let begin = RestoreStep { first: 0, records: Vec::new(), is_last: false, ..step };
@@ -251,7 +268,22 @@ impl BackupService {
                 self.auth.change_policy(caller, policy).await?;
             }
         }
-        self.write_restore_step(caller, &Op::Restore(Box::new(step)), deadline).await.map_err(step_error)
+        if step.is_last
+            && let pending @ 1.. = self.finish_layout(&moment.partitions, deadline).await?
+        {
+            return Ok(v1::RestoreResponse { pending, ..Default::default() });
+        }
+        let is_start = step.first == 0 && step.records.is_empty();
+        let mut response =
+            self.write_restore_step(caller, &Op::Restore(Box::new(step)), deadline).await.map_err(step_error)?;
+        if is_start && !response.whole {
+            if response.records == 0 {
+                response.pending = self.create_layout(&moment.partitions, deadline).await?;
+            }
+            response.boundaries =
+                self.later_partitions(deadline).await?.into_iter().map(|(it, _)| it.range.start).collect();
+        }
+        Ok(response)
     }
 
     /// Applies a restore step. The state machine first removes any data left by an abandoned restore, which may take
@@ -266,7 +298,7 @@ impl BackupService {
             match self.kv.write_one(caller, "restore", step.clone(), "", deadline).await? {
                 (_, Some(OpResult::Expire { .. })) => {}
                 (revision, Some(OpResult::Restore { records, is_complete })) => {
-                    return Ok(v1::RestoreResponse { records, whole: is_complete, revision, keeps_own_users: false });
+                    return Ok(v1::RestoreResponse { records, whole: is_complete, revision, ..Default::default() });
                 }
                 _ => return Err(unexpected_response()),
             }
@@ -299,7 +331,11 @@ impl BackupService {
         largest: Vec<v1::BackupRecord>,
         deadline: Instant,
     ) -> Result<v1::RestoreResponse, ApiError> {
-        self.check_limits(largest, moment.data_bytes, Target::Native).map_err(step_error)?;
+        let data_bytes = match moment.partitions.iter().map(|it| it.data_bytes).max() {
+            Some(largest) if self.supports_layout(deadline).await? => largest,
+            _ => moment.data_bytes,
+        };
+        self.check_limits(largest, data_bytes, Target::Native).map_err(step_error)?;
         let keeps_own_users = self.auth.policy_to_restore(caller, moment.policy.clone(), deadline).await?.is_none()
             && self.auth.backup_users_differ(moment.policy, deadline).await?;
         Ok(v1::RestoreResponse { keeps_own_users, ..v1::RestoreResponse::default() })
@@ -312,8 +348,9 @@ impl BackupService {
         request: v1::AbandonRestoreRequest,
     ) -> Result<v1::AbandonRestoreResponse, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
+        let elsewhere = self.abandon_later_partitions(deadline).await?;
         let records = match self.kv.write_one(caller, "restore", Op::AbandonRestore, "", deadline).await? {
-            (_, Some(OpResult::Restore { records, .. })) => Some(records),
+            (_, Some(OpResult::Restore { records, .. })) => Some(records + elsewhere),
             _ => None,
         };
         let etcd_discarded = self.has_etcd(deadline).await? && self.discard_etcd(deadline).await?;

@@ -2,7 +2,7 @@
 //! revision. The leases and idempotency keys of all partitions come first, followed by the keys. The etcd key
 //! space is read like a last partition, but at its own revision.
 
-use super::{BackupService, etcd, to_message};
+use super::{BackupService, etcd, layout, to_message};
 use crate::auth::ReadConsistency;
 use crate::router::{PartitionRef, local_query_error, outdated, unexpected_response};
 use bytes::Bytes;
@@ -108,6 +108,8 @@ pub(super) struct Pins {
     pub(super) etcd: Option<v1::EtcdMoment>,
     /// The encoded locations of the pins, or empty if there is only one, on this node.
     pub(super) parts: Bytes,
+    pub(super) partitions: Vec<v1::BackupPartition>,
+    pub(super) etcd_missing: bool,
 }
 
 impl BackupService {
@@ -115,10 +117,16 @@ impl BackupService {
     pub(super) async fn pin_parts(
         &self,
         has_etcd: bool,
-        supports_etcd: bool,
+        request: &v1::BeginBackupRequest,
         deadline: Instant,
     ) -> Result<Pins, ApiError> {
-        let (backup, all) = (RandomId::generate(), [Default::default()]);
+        let (backup, list) = (RandomId::generate(), crate::service::partitions::list(&self.router)?);
+        let is_missing = |it: &v1::PartitionStatus| request.partial && it.leader.is_none();
+        let included = list.partitions.iter().filter(|it| !is_missing(it));
+        let all: Vec<_> = included.map(|it| (it.start.clone(), it.end.clone())).collect();
+        if all.is_empty() {
+            return Err(ApiError::new(ErrorCode::NoQuorum, "no partition has a leader"));
+        }
         let revision = self.router.common_revision(&all, deadline).await?;
         let pin = |part: PartitionRef, min_index| async move {
             // A linearizable read ensures that the queried replica has reached the revision.
@@ -137,10 +145,20 @@ impl BackupService {
             }
         };
         let mut parts = self.router.for_each_partition(&all, deadline, |part| pin(part, 0)).await?;
+        if parts.len() != all.len() {
+            return Err(outdated());
+        }
         let data_bytes = parts.iter().map(|part| part.moment.data_bytes).sum();
-        let mut etcd = None;
+        let describe = |it: &v1::PartitionStatus| {
+            let pinned = parts.iter().find(|part| u64::from(part.group.0) == it.id);
+            layout::describe(&list, it, pinned.map(|part| part.moment.data_bytes))
+        };
+
+        let is_plain = list.partitions.len() == 1 && list.replication_factor.is_none();
+        let partitions = list.partitions.iter().filter(|_| !is_plain).map(describe).collect();
+        let (mut etcd, etcd_missing) = (None, list.etcd.as_ref().is_some_and(is_missing));
         // This is decided after the native pins, so that a restore that has just completed is included as a whole.
-        if has_etcd && self.includes_etcd(supports_etcd, deadline).await? {
+        if has_etcd && !etcd_missing && self.includes_etcd(request.supports_etcd, deadline).await? {
             // LIN-1: storaged cannot check this pin against `revision`, so only the index excludes a replica that
             // has just restarted and is replaying its log.
             let index = self.router.await_read_index(ETCD_GROUP, deadline).await?;
@@ -151,7 +169,13 @@ impl BackupService {
         }
         let parts = Bytes::from(encode(&parts));
         self.recent_backups.add(backup, parts.clone());
-        Ok(Pins { native: BackupPoint { pin: backup, revision, clock_ms: 0, data_bytes }, etcd, parts })
+        Ok(Pins {
+            native: BackupPoint { pin: backup, revision, clock_ms: 0, data_bytes },
+            etcd,
+            parts,
+            partitions,
+            etcd_missing,
+        })
     }
 
     /// Returns the next records and, unless they are the last ones, the cursor that follows them.
@@ -171,7 +195,9 @@ impl BackupService {
         let (records, next) = self.read_part(progress.part(), &progress.cursor.within, deadline).await?;
         let is_etcd = progress.part().group.is_etcd();
         let records = records.into_iter().map(|record| to_message(record, is_etcd)).collect();
-        Ok(v1::BackupPage { records, next: progress.advance(next) })
+        let start = self.router.view().and_then(|view| Some(view.group(progress.part().group)?.range.start.clone()));
+        let partition = start.ok_or_else(|| self.router.not_ready())?;
+        Ok(v1::BackupPage { records, partition, next: progress.advance(next) })
     }
 
     async fn renew_pins(&self, parts: &[Pinned]) {
@@ -237,7 +263,8 @@ mod tests {
         let mut node = TestNode::new(Config::default());
         node.consensus_sends(&FromConsensus::View(Box::new(split_view())));
         let backups = node.services.backups.clone();
-        let pins = node.serve_queries(backups.pin_parts(true, true, later()), |_, query| {
+        let request = v1::BeginBackupRequest { supports_etcd: true, ..Default::default() };
+        let pins = node.serve_queries(backups.pin_parts(true, &request, later()), |_, query| {
             let status = status_at(if query.group.is_etcd() && query.min_index == 0 { 5 } else { 9 });
             let point = BackupPoint { pin: RandomId(1), revision: status.revision, clock_ms: 0, data_bytes: 0 };
             Ok(match query.kind {

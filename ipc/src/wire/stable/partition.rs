@@ -69,6 +69,13 @@ pub enum PartitionAction {
         /// Names of the nodes that the operator declares permanently lost.
         lost: Vec<String>,
     },
+    /// Moves all voters to the given nodes and excludes the partition from automatic rebalancing. Since level 5.
+    Place {
+        /// The partition.
+        group: GroupId,
+        /// Names of the nodes.
+        nodes: Vec<String>,
+    },
 }
 
 impl fmt::Display for PartitionAction {
@@ -83,6 +90,7 @@ impl fmt::Display for PartitionAction {
             }
             PartitionAction::Unpin { group } => write!(out, "unpin partition {}", group.0),
             PartitionAction::Recover { group, lost } => write!(out, "recover {group} without {}", lost.join(", ")),
+            PartitionAction::Place { group, nodes } => write!(out, "place {group} on {}", nodes.join(", ")),
         }
     }
 }

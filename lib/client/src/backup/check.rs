@@ -19,14 +19,20 @@ pub struct Inspected {
 }
 
 impl Inspected {
+    /// Makes the checks apply to a restore with [`RestoreOptions::single_partition`](super::RestoreOptions).
+    pub fn merge_partitions(&mut self) {
+        self.moment.partitions.clear();
+    }
+
     /// Returns the name and minimum value of each setting that a cluster needs to accept this backup.
     pub fn required_settings(&self) -> [(&'static str, u64); 4] {
         let [key, value, record] = self.largest.each_ref().map(|it| it.as_ref().map_or(0, |(bytes, _)| *bytes as u64));
+        let largest_partition = self.moment.partitions.iter().map(|it| it.data_bytes).max();
         [
             ("limits.key_bytes_max", key),
             ("limits.value_bytes_max", value),
             ("limits.request_bytes_max", record.max(key + value)),
-            ("storage.quota_bytes", self.moment.data_bytes),
+            ("storage.quota_bytes", largest_partition.unwrap_or(self.moment.data_bytes)),
         ]
     }
 
@@ -46,9 +52,15 @@ pub fn inspect(
     mut progress: impl FnMut(&v1::BackupMoment, Counts),
 ) -> Result<Inspected, FileError> {
     let (mut reader, mut largest) = (open(path, secret)?, [None, None, None]);
+    // The recorded sizes may include keys that a recent split had not swept yet.
+    reader.moment.partitions.iter_mut().for_each(|it| it.data_bytes = 0);
     while let Some(page) = reader.page()? {
         for record in &page.records {
             let Some(Record::Item(item) | Record::EtcdItem(item)) = &record.record else { continue };
+            let upto = reader.moment.partitions.partition_point(|it| it.start <= item.key);
+            if let Some(partition) = reader.moment.partitions[..upto].last_mut().filter(|_| !is_etcd(record)) {
+                partition.data_bytes += (item.key.len() + item.value.len()) as u64;
+            }
             for (known, bytes) in largest.iter_mut().zip([item.key.len(), item.value.len(), record.encoded_len()]) {
                 if known.as_ref().is_none_or(|(max_bytes, _)| *max_bytes < bytes) {
                     *known = Some((bytes, record.clone()));

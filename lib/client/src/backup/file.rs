@@ -12,7 +12,7 @@ use std::num::NonZeroU32;
 
 const MAGIC: &[u8; 8] = b"MAREEBAK";
 /// The latest format version.
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 /// Size of the header: magic, version, key derivation rounds (0 if unencrypted), salt and CRC-32C.
 const HEADER_BYTES: usize = 8 + 4 + 4 + 16 + 4;
 /// Number of PBKDF2 rounds. The secret is stretched because it may be a passphrase.
@@ -101,9 +101,21 @@ pub(super) fn is_etcd(record: &v1::BackupRecord) -> bool {
     matches!(record.record, Some(Record::EtcdItem(_) | Record::EtcdLease(_)))
 }
 
+/// Returns whether a backup leaves out keys that were unavailable.
+pub fn is_partial(moment: &v1::BackupMoment) -> bool {
+    moment.etcd_missing || moment.partitions.iter().any(|it| it.missing)
+}
+
 /// Returns the oldest format version that can hold a backup, so that as many releases as possible can read it.
 fn version_for(moment: &v1::BackupMoment) -> u32 {
-    if moment.etcd.is_some() { 2 } else { 1 }
+    // Earlier releases would take a partial backup for a complete one.
+    if is_partial(moment) {
+        3
+    } else if moment.etcd.is_some() {
+        2
+    } else {
+        1
+    }
 }
 
 /// The encryption state, running hash and totals of the frames processed so far.
@@ -380,7 +392,7 @@ mod tests {
     fn page(number: u8) -> v1::BackupPage {
         let item = v1::Item { key: vec![b'k', number].into(), value: "a secret".into(), ..v1::Item::default() };
         let record = v1::BackupRecord { record: Some(v1::backup_record::Record::Item(item)), left_ms: 0 };
-        v1::BackupPage { records: vec![record], next: Some(vec![number].into()) }
+        v1::BackupPage { records: vec![record], next: Some(vec![number].into()), ..Default::default() }
     }
 
     /// Returns a backup of two pages and the end offset of each frame except the last.
@@ -442,7 +454,7 @@ mod tests {
     #[test]
     fn only_a_backup_with_the_etcd_key_space_uses_format_2() {
         let record = v1::BackupRecord { record: Some(Record::EtcdItem(v1::Item::default())), left_ms: 0 };
-        let page = v1::BackupPage { records: vec![record], next: None };
+        let page = v1::BackupPage { records: vec![record], ..Default::default() };
         let [without, with] = [None, Some(v1::EtcdMoment::default())].map(|etcd| {
             let mut writer = Writer::new(Vec::new(), &v1::BackupMoment { etcd, ..Default::default() }, None).unwrap();
             writer.page(&page).unwrap();

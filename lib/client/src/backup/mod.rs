@@ -4,15 +4,17 @@ mod check;
 mod etcd_import;
 mod file;
 mod lock;
+mod partitions;
 mod upload;
 
 pub use check::{Inspected, inspect};
 pub use etcd_import::EtcdImport;
-pub use file::{Counts, FileError, Reader, Writer};
+pub use file::{Counts, FileError, Reader, Writer, is_partial};
 pub use lock::lock_idle_part;
 
 use crate::{Client, Connection, Error, ErrorCode, Repeat, call, status_of, v1};
 use bytes::Bytes;
+use partitions::Partitions;
 use std::fs::File;
 use std::io::{self, BufReader, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
@@ -52,7 +54,17 @@ pub enum Users {
     LeaveOut,
 }
 
-/// A summary of a complete or partial backup.
+/// The options of [`Client::restore_with`].
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct RestoreOptions {
+    /// Puts all keys into one partition, instead of recreating the backup's partitions.
+    pub single_partition: bool,
+    /// Accepts a backup that [`is_partial`].
+    pub partial: bool,
+}
+
+/// A summary of a backup.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Summary {
     /// The point in time that the backup captures.
@@ -95,7 +107,7 @@ pub fn verify(
 }
 
 /// A backup that is being written.
-struct PartialBackup {
+struct UnfinishedBackup {
     writer: Writer<File>,
     moment: v1::BackupMoment,
     /// Cursor of the next page, or `None` once all pages are written.
@@ -103,7 +115,7 @@ struct PartialBackup {
 }
 
 /// Resumes the partial backup of this cluster that an earlier run left in `part`. Returns `None` if it is unusable.
-fn resume(mut part: File, cluster: &str, secret: Option<&[u8]>) -> Option<PartialBackup> {
+fn resume(mut part: File, cluster: &str, secret: Option<&[u8]>) -> Option<UnfinishedBackup> {
     part.metadata().ok()?.modified().ok()?.elapsed().ok().filter(|age| *age < RESUME_WITHIN)?;
     let mut reader = Reader::new(BufReader::new(part.try_clone().ok()?), secret).ok()?;
     let mut cursor = Some(Bytes::new());
@@ -114,7 +126,7 @@ fn resume(mut part: File, cluster: &str, secret: Option<&[u8]>) -> Option<Partia
     }
     part.set_len(reader.counts().file_bytes).and_then(|()| part.seek(SeekFrom::End(0))).ok()?;
     // Resuming without any records saves no work, and a fresh backup includes more recent writes.
-    (reader.moment.cluster_id == cluster && reader.counts().records > 0).then(|| PartialBackup {
+    (reader.moment.cluster_id == cluster && reader.counts().records > 0).then(|| UnfinishedBackup {
         moment: reader.moment.clone(),
         writer: reader.into_writer(part),
         cursor,
@@ -204,11 +216,39 @@ impl Client {
         &self,
         path: &Path,
         secret: Option<&[u8]>,
+        progress: impl FnMut(&v1::BackupMoment, Counts),
+    ) -> Result<Summary, BackupError> {
+        self.write_backup(path, secret, false, progress).await
+    }
+
+    /// Works like [`Client::backup`], but leaves out the partitions that have no leader. See [`is_partial`].
+    ///
+    /// # Errors
+    /// Also returns an error if `path` exists, because it may hold the only copy of the missing keys.
+    pub async fn backup_available(
+        &self,
+        path: &Path,
+        secret: Option<&[u8]>,
+        progress: impl FnMut(&v1::BackupMoment, Counts),
+    ) -> Result<Summary, BackupError> {
+        if path.try_exists()? {
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, "a partial backup never replaces a file").into());
+        }
+        self.write_backup(path, secret, true, progress).await
+    }
+
+    async fn write_backup(
+        &self,
+        path: &Path,
+        secret: Option<&[u8]>,
+        may_omit: bool,
         mut progress: impl FnMut(&v1::BackupMoment, Counts),
     ) -> Result<Summary, BackupError> {
         let mut part = lock::open_locked(&part_of(path)).await?;
         let (mut connection, cluster) = self.source(None).await;
         let (mut earlier, mut starts) = (resume(part.try_clone()?, &cluster, secret), 0);
+        // A complete backup cannot continue a partial one, and a partial one must not wait for the missing partitions.
+        earlier.take_if(|it| is_partial(&it.moment) != may_omit);
         loop {
             let partial = match earlier.take() {
                 Some(partial) => {
@@ -216,11 +256,11 @@ impl Client {
                     partial
                 }
                 None => {
-                    let request = v1::BeginBackupRequest { supports_etcd: true, timeout_ms: 0 };
+                    let request = v1::BeginBackupRequest { supports_etcd: true, partial: may_omit, timeout_ms: 0 };
                     let moment = call!(connection, Repeat::Read, backups.begin(request)).await?;
                     part.set_len(0).and_then(|()| part.rewind())?;
                     starts += 1;
-                    PartialBackup {
+                    UnfinishedBackup {
                         writer: Writer::new(part.try_clone()?, &moment, secret)?,
                         moment,
                         cursor: Some(Bytes::new()),
@@ -256,10 +296,33 @@ impl Client {
         path: &Path,
         secret: Option<&[u8]>,
         users: Users,
+        progress: impl FnMut(&v1::BackupMoment, Counts),
+    ) -> Result<Summary, BackupError> {
+        self.restore_with(path, secret, users, RestoreOptions::default(), progress).await
+    }
+
+    /// Works like [`Client::restore`], with further options.
+    ///
+    /// # Errors
+    /// Returns a [`BackupError`] if a request fails or the file is unreadable or invalid.
+    pub async fn restore_with(
+        &self,
+        path: &Path,
+        secret: Option<&[u8]>,
+        users: Users,
+        options: RestoreOptions,
         mut progress: impl FnMut(&v1::BackupMoment, Counts),
     ) -> Result<Summary, BackupError> {
         let mut reader = open(path, secret)?;
-        let upload = |target| Upload::new(&self.connection, &reader.moment, target);
+        if is_partial(&reader.moment) && !options.partial {
+            let remedy = "maree-db-cli backup verify FILE lists the missing keys. To restore the rest, add --partial.";
+            return Err(precondition_failed("the backup is partial; nothing was restored", remedy).into());
+        }
+        let mut wanted = reader.moment.clone();
+        if options.single_partition {
+            wanted.partitions.clear();
+        }
+        let upload = |target| Upload::new(&self.connection, &wanted, target);
         let (mut native, mut etcd) = (upload(Target::Native), reader.moment.etcd.map(|_| upload(Target::Etcd)));
         // The native key space starts first and finishes last, so its state is that of the whole restore.
         if let Some(etcd) = &etcd {
@@ -273,7 +336,8 @@ impl Client {
                  maree-db-cli import -";
             return Err(precondition_failed(reason, remedy).into());
         }
-        let mut resumed_at = initial.records;
+        let (mut native, elsewhere) = Partitions::begin(native, initial.boundaries).await?;
+        let mut resumed_at = initial.records + elsewhere;
         if let Some(etcd) = &mut etcd {
             resumed_at += etcd.begin(Bytes::new()).await?.records;
         }
@@ -283,7 +347,7 @@ impl Client {
             // Read, verify and decode the next page while the cluster applies this one.
             let reading = tokio::task::spawn_blocking(move || reader.page().map(|next| (reader, next)));
             let (etcd_records, native_records): (Vec<_>, Vec<_>) = page.records.into_iter().partition(file::is_etcd);
-            native.send(&native_records).await?;
+            native.send(&page.partition, native_records).await?;
             if let Some(etcd) = &mut etcd {
                 etcd.send(&etcd_records).await?;
             }
@@ -319,16 +383,16 @@ impl Client {
 /// Writes all remaining pages, fetching each one while the previous one is being written.
 async fn copy(
     connection: &Connection,
-    partial: PartialBackup,
+    partial: UnfinishedBackup,
     progress: &mut impl FnMut(&v1::BackupMoment, Counts),
 ) -> Result<Writer<File>, BackupError> {
-    let PartialBackup { mut writer, moment, cursor } = partial;
+    let UnfinishedBackup { mut writer, moment, cursor } = partial;
     let read = async |cursor: Option<Bytes>| {
         let Some(cursor) = cursor else {
             return Ok(None);
         };
         let request = v1::ReadBackupRequest {
-            moment: Some(v1::BackupMoment { policy: Bytes::new(), ..moment.clone() }),
+            moment: Some(v1::BackupMoment { policy: Bytes::new(), partitions: Vec::new(), ..moment.clone() }),
             cursor,
             timeout_ms: 0,
         };

@@ -2,17 +2,28 @@
 
 use crate::{ApiError, Connection, Error, ErrorCode, Repeat, call, v1};
 use bytes::Bytes;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
 use v1::restore_request::Target;
 
 pub(super) fn precondition_failed(reason: &str, remedy: &str) -> Error {
     ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(remedy).into()
 }
 
-/// The restore of one key space.
+/// Interval between requests while the cluster creates or places partitions.
+const PENDING_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum time for which that may make no progress.
+const PENDING_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The restore of one key space, or of one partition.
 pub(super) struct Upload<'a> {
     connection: &'a Connection,
     pub(super) moment: v1::BackupMoment,
     target: Target,
+    /// The partition's first key.
+    pub(super) start: Bytes,
+    /// The backup's partitions, which only steps without data carry.
+    layout: Vec<v1::BackupPartition>,
     /// Number of records that were passed to [`Upload::send`].
     offered: u64,
     /// Number of records that the cluster has, including those from an earlier run.
@@ -23,7 +34,23 @@ pub(super) struct Upload<'a> {
 
 impl<'a> Upload<'a> {
     pub(super) fn new(connection: &'a Connection, moment: &v1::BackupMoment, target: Target) -> Upload<'a> {
-        Upload { connection, moment: moment.clone(), target, offered: 0, restored: 0, batch_size: usize::MAX }
+        let mut moment = v1::BackupMoment { policy: Bytes::new(), parts: Bytes::new(), ..moment.clone() };
+        let layout = std::mem::take(&mut moment.partitions);
+        Upload {
+            connection,
+            moment,
+            target,
+            start: Bytes::new(),
+            layout,
+            offered: 0,
+            restored: 0,
+            batch_size: usize::MAX,
+        }
+    }
+
+    /// Returns the upload of another partition of the same restore.
+    pub(super) fn for_partition(&self, start: Bytes) -> Upload<'a> {
+        Upload { start, ..Upload::new(self.connection, &self.moment, self.target) }
     }
 
     async fn step(
@@ -33,9 +60,24 @@ impl<'a> Upload<'a> {
         records: Vec<v1::BackupRecord>,
         last: bool,
     ) -> Result<v1::RestoreResponse, Error> {
-        let moment = Some(v1::BackupMoment { policy, ..self.moment.clone() });
-        let request = v1::RestoreRequest { moment, first, records, last, target: self.target.into(), timeout_ms: 0 };
-        call!(self.connection, Repeat::Harmless, backups.restore(request)).await
+        let has_data = !records.is_empty() && first != mareedb_api::RESTORE_CHECK;
+        let partitions = if has_data { Vec::new() } else { self.layout.clone() };
+        let moment = Some(v1::BackupMoment { policy, partitions, ..self.moment.clone() });
+        let (target, partition) = (self.target.into(), self.start.clone());
+        let request = v1::RestoreRequest { moment, first, records, last, target, partition, timeout_ms: 0 };
+        let (mut pending, mut since) = (0, Instant::now());
+        while since.elapsed() < PENDING_TIMEOUT {
+            let response = call!(self.connection, Repeat::Harmless, backups.restore(request)).await?;
+            if response.pending == 0 {
+                return Ok(response);
+            }
+            if response.pending != pending {
+                (pending, since) = (response.pending, Instant::now());
+            }
+            sleep(PENDING_INTERVAL).await;
+        }
+        let error = ApiError::new(ErrorCode::NotReady, "the backup's partitions were not created and placed in time");
+        Err(error.with_remedy("Check maree-db-cli partition list, and run the restore again.").into())
     }
 
     /// Requests a dry run. Release 0.2.0 rejects its empty record with BAD_REQUEST before it writes anything.

@@ -159,7 +159,8 @@ pub(super) fn abandon(batch: &mut Batch) -> OpResult {
     let restore = &mut batch.state.extension.restore;
     match restore.take_if(|restore| !restore.is_complete) {
         Some(Restore { records, is_complete, .. }) => {
-            if batch.state.level >= PARTITION_LEVEL {
+            // After a split, no partition could tell whether clients have since written to another.
+            if batch.state.level >= PARTITION_LEVEL && batch.state.partition.range.is_none() {
                 (batch.state.partition.has_abandoned_restore, batch.state.extension.is_written) = (true, false);
             }
             OpResult::Restore { records, is_complete }
@@ -262,7 +263,14 @@ fn add(batch: &mut Batch, record: &Record, context: &ApplyContext) -> Result<(),
         Record::Item(item) => {
             let mut expiry = item.expiry.clone();
             if let Some(expiry) = &mut expiry {
-                // A key whose lease is in another partition expires shortly after the restore.
+                // LEASE-6: the first partition restores the lease itself.
+                if expiry.lease != 0
+                    && !batch.state.partition.owns_leases()
+                    && let Err(Abort::Failed(error)) = expiry::adopt(batch, expiry.lease)
+                {
+                    return Err(error);
+                }
+                // A key without its lease expires shortly after the restore.
                 if expiry.lease != 0 && expiry::live_lease(batch, expiry.lease)?.is_none() {
                     (expiry.lease, expiry.due_ms) = (0, 0);
                 }

@@ -10,6 +10,7 @@ use crate::state::keys::{self, Due};
 use crate::state::records::{Partitioning, Splitting, StateRecord};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
+use mareedb_ipc::wire::stable::command::SCALE_LEVEL;
 use mareedb_ipc::wire::stable::log::{KeyRange, SnapshotMeta};
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, Split, SplitRejection};
 use mareedb_ipc::wire::{GroupId, LogPosition};
@@ -42,7 +43,7 @@ pub(super) fn begin(batch: &mut Batch, split: Split, range: &KeyRange) -> Result
             child_record: Bytes::new(),
         });
         partition.sweep_from = Some(Bytes::new());
-        // A restore needs all keys in one group.
+        // A restore must start before the first split, so that it knows all partitions to be empty.
         batch.state.extension.is_written = true;
     }
     Ok(())
@@ -51,13 +52,20 @@ pub(super) fn begin(batch: &mut Batch, split: Split, range: &KeyRange) -> Result
 fn rejection(batch: &Batch, at: &[u8], range: &KeyRange) -> Result<Option<SplitRejection>, StoreError> {
     Ok(if *at == range.start || !range.contains(at) || at.len() > BOUNDARY_BYTES_MAX {
         Some(SplitRejection::Outside)
-    } else if batch.state.extension.is_restoring() {
+    } else if batch.state.extension.is_restoring() && !is_restore_divisible(&batch.state) {
         Some(SplitRejection::Restoring)
     } else if batch.state.partition.has_on_expiry && writes_across(batch, at, range)? {
         Some(SplitRejection::OnExpiry)
     } else {
         None
     })
+}
+
+/// Returns whether a restore has no records yet, so that each half of a split can continue it with its own (ADR 57).
+fn is_restore_divisible(state: &StateRecord) -> bool {
+    state.level >= SCALE_LEVEL
+        && !state.partition.has_abandoned_restore
+        && state.extension.restore.is_some_and(|it| it.records == 0)
 }
 
 /// Returns whether the `on_expiry` put of any key targets the other side of `at`.

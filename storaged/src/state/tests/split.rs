@@ -9,6 +9,8 @@ use mareedb_ipc::wire::stable::command::{
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::stable::partition::Split;
+use mareedb_ipc::wire::stable::partition::SplitRejection;
+use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
 use mareedb_ipc::wire::stable::tamperlock::QuarantineCause;
 use mareedb_ipc::wire::tamperlock::IntegrityChange;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision, decode};
@@ -168,4 +170,24 @@ fn child_does_not_inherit_the_state_that_a_rebuild_of_its_parent_replaced() {
         store.clone_from_parent(CHILD, PARENT).unwrap();
     }
     assert_eq!(divergent.digest(CHILD), correct.digest(CHILD));
+}
+
+#[test]
+fn a_restore_is_split_only_before_its_first_record_and_from_level_5() {
+    let record = Record::Retention { prefix: "a".into(), history_ms: 600_000 };
+    let rejected = Some(SplitRejection::Restoring);
+    for (level, records, rejection) in [(4, vec![], rejected), (5, vec![record], rejected), (5, vec![], None)] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(dir.path());
+        let step = RestoreStep { backup: 1, above_unix_ms: 0, first: 0, records, is_last: false };
+        let origin = SessionRef { session: RandomId(1), sequence: 1, low_water: 1 };
+        let restore = Command::Write { origin, epoch: 1, idempotency: None, txn: Op::Restore(Box::new(step)).into() };
+        let split = Command::BeginSplit(Box::new(Split { at: "m".into(), child: CHILD, members: "m".into() }));
+        apply(&store, PARENT, 1, [Command::Raise { level }, OPEN, restore, split]);
+        assert_eq!(store.partitions()[0].last_split, Some((CHILD, rejection)));
+        if rejection.is_none() {
+            store.clone_from_parent(CHILD, PARENT).unwrap();
+            assert_eq!(count(&store, CHILD, "m", ""), Err(ReadError::Restoring));
+        }
+    }
 }

@@ -1,0 +1,193 @@
+//! Recreates a backup's partitions during a restore (ADR 57).
+//!
+//! The first partition starts the restore and is split while it is still empty, so all partitions inherit the restore.
+//! They stay pinned to their former nodes until the data is loaded, because the planner cannot foresee their sizes.
+//! Callers have the backup privilege, which allows these changes only while a restore is in progress.
+
+use super::BackupService;
+use crate::auth::{Caller, ReadConsistency};
+use crate::limits::admission::Kind;
+use crate::router::{PartitionRef, outdated, unexpected_response};
+use crate::service::kv::remaining_ms;
+use crate::service::partitions::{change, list};
+use mareedb_api::v1::{BackupPartition, PartitionStatus};
+use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_ipc::wire::stable::command::{Op, OpResult, SCALE_LEVEL};
+use mareedb_ipc::wire::stable::partition::PartitionAction;
+use mareedb_ipc::wire::stable::restore::RestoreStep;
+use tokio::time::Instant;
+
+/// Describes a partition for a backup. `data_bytes` is `None` if the backup leaves it out.
+pub(super) fn describe(list: &v1::PartitionList, it: &PartitionStatus, data_bytes: Option<u64>) -> BackupPartition {
+    BackupPartition {
+        start: it.start.clone(),
+        data_bytes: data_bytes.unwrap_or(0),
+        missing: data_bytes.is_none(),
+        voters: if list.replication_factor.is_some() { it.voters.clone() } else { Vec::new() },
+        replicas_pinned: it.replicas_pinned,
+        pinned_leader: it.preferred_leader.clone().filter(|_| it.leader_pinned).unwrap_or_default(),
+    }
+}
+
+/// The changes of one request, which starts them only in the first quarter of its time and counts the rest.
+struct Changes<'a> {
+    service: &'a BackupService,
+    list: v1::PartitionList,
+    start_before: Instant,
+    deadline: Instant,
+    pending: u32,
+}
+
+impl Changes<'_> {
+    fn new(service: &BackupService, deadline: Instant) -> Result<Changes<'_>, ApiError> {
+        let start_before = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 4;
+        Ok(Changes { service, list: list(&service.router)?, start_before, deadline, pending: 0 })
+    }
+
+    /// Executes `action` unless the partition exists and `is_done`. A placement that this cluster rejects is skipped.
+    async fn ensure(
+        &mut self,
+        wanted: &BackupPartition,
+        action: PartitionAction,
+        is_done: impl Fn(&PartitionStatus) -> bool,
+    ) -> Result<(), ApiError> {
+        let is_done = |it: &PartitionStatus| it.start == wanted.start && is_done(it);
+        if self.list.partitions.iter().any(is_done) {
+            return Ok(());
+        }
+        if self.pending > 0 || Instant::now() >= self.start_before {
+            self.pending += 1;
+            return Ok(());
+        }
+        let is_optional = !matches!(action, PartitionAction::Split { .. });
+        match change(&self.service.cluster, Caller::internal(), action, remaining_ms(self.deadline), is_done).await {
+            Ok(list) => {
+                self.pending += u32::from(!list.partitions.iter().any(is_done));
+                self.list = list;
+            }
+            Err(error) if is_optional && matches!(error.code, ErrorCode::NotFound | ErrorCode::PreconditionFailed) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Pins a partition to its former nodes, provided that this cluster has available nodes of the same names.
+    async fn place(&mut self, wanted: &BackupPartition) -> Result<(), ApiError> {
+        let (router, nodes) = (&self.service.router, &wanted.voters);
+        let is_available = |name: &String| {
+            router.view().is_some_and(|view| view.member_named(name).is_some_and(|it| it.online && !it.draining))
+        };
+        let factor = self.list.replication_factor.unwrap_or(0) as usize;
+        if !(1..=factor).contains(&nodes.len()) || !nodes.iter().all(is_available) {
+            return Ok(());
+        }
+        let action = PartitionAction::Place { group: router.partition_of(&wanted.start).group, nodes: nodes.clone() };
+        self.ensure(wanted, action, |it| {
+            let has = |name| [&it.voters, &it.learners, &it.arriving].iter().any(|names| names.contains(name));
+            it.replicas_pinned && nodes.iter().all(|name| has(name) && !it.leaving.contains(name))
+        })
+        .await
+    }
+}
+
+impl BackupService {
+    /// Whether this cluster can be split during a restore. If not, all keys go into one partition.
+    pub(super) async fn supports_layout(&self, deadline: Instant) -> Result<bool, ApiError> {
+        self.router.await_watch_level(deadline).await?;
+        Ok(self.router.view().is_some_and(|view| view.bft.is_none() && view.level >= SCALE_LEVEL))
+    }
+
+    /// Splits and places the partitions of a restore that has no records yet. Returns the number of pending changes.
+    pub(super) async fn create_layout(&self, layout: &[BackupPartition], deadline: Instant) -> Result<u32, ApiError> {
+        let [first, later @ ..] = layout else { return Ok(0) };
+        if !self.supports_layout(deadline).await? {
+            return Ok(0);
+        }
+        let mut changes = Changes::new(self, deadline)?;
+        // The others inherit this pin, so no split has to wait for the planner's moves.
+        changes.place(first).await?;
+        for wanted in later {
+            changes.ensure(wanted, PartitionAction::Split { at: wanted.start.clone() }, |_| true).await?;
+        }
+        for wanted in later {
+            changes.place(wanted).await?;
+        }
+        let unsettled = changes.list.partitions.iter().filter(|it| !["serving", "asleep"].contains(&&*it.state));
+        Ok(unsettled.fold(changes.pending, |pending, _| pending + 1))
+    }
+
+    /// Checks that only the first partition is still being restored, and leaves only the pins that the backup has.
+    /// Returns the number of pending changes.
+    pub(super) async fn finish_layout(&self, layout: &[BackupPartition], deadline: Instant) -> Result<u32, ApiError> {
+        if let Some((partition, _)) = self.later_partitions(deadline).await?.iter().find(|(_, restoring)| *restoring) {
+            let reason = format!("the restore of {} is not complete", partition.group);
+            return Err(ApiError::new(ErrorCode::PreconditionFailed, reason)
+                .with_remedy("Run the restore again, with the maree-db-cli of the release that the cluster runs."));
+        }
+        if layout.is_empty()
+            || !self.supports_layout(deadline).await?
+            || !self.router.replica_status(ReadConsistency::Linearizable, deadline).await?.is_restoring
+        {
+            return Ok(0);
+        }
+        let mut changes = Changes::new(self, deadline)?;
+        for wanted in layout {
+            let PartitionRef { group, range } = self.router.partition_of(&wanted.start);
+            if range.start != wanted.start {
+                continue;
+            }
+            if !wanted.replicas_pinned {
+                changes.ensure(wanted, PartitionAction::Unpin { group }, |it| !it.replicas_pinned).await?;
+            }
+            if !wanted.pinned_leader.is_empty() {
+                let action = PartitionAction::Lead { group, node: wanted.pinned_leader.clone() };
+                changes.ensure(wanted, action, |it| it.leader_pinned).await?;
+            }
+        }
+        Ok(changes.pending)
+    }
+
+    /// Returns the partitions after the first, and whether each is being restored.
+    pub(super) async fn later_partitions(&self, deadline: Instant) -> Result<Vec<(PartitionRef, bool)>, ApiError> {
+        let query = |partition: PartitionRef| async move {
+            let status = self.router.status_of(&partition, ReadConsistency::Linearizable, deadline).await?;
+            Ok((partition, status.is_restoring))
+        };
+        Ok(self.router.for_each_partition(&[Default::default()], deadline, query).await?.split_off(1))
+    }
+
+    /// Applies a step to the partition that begins at `start`, which accepts only the restore that it has inherited.
+    pub(super) async fn restore_partition(
+        &self,
+        start: &[u8],
+        step: RestoreStep,
+        deadline: Instant,
+    ) -> Result<v1::RestoreResponse, ApiError> {
+        let partition =
+            Some(self.router.partition_of(start)).filter(|it| it.range.start == start).ok_or_else(outdated)?;
+        let _slot = self.router.admit(Kind::Other)?;
+        match self.router.write_in(&partition, "restore", Op::Restore(Box::new(step)), deadline).await? {
+            Some(OpResult::Restore { records, is_complete }) => Ok(v1::RestoreResponse {
+                records,
+                whole: is_complete,
+                revision: self.router.highest_seen().0,
+                ..Default::default()
+            }),
+            _ => Err(unexpected_response()),
+        }
+    }
+
+    /// Abandons the restore in the partitions after the first, and returns the number of their records.
+    pub(super) async fn abandon_later_partitions(&self, deadline: Instant) -> Result<u64, ApiError> {
+        let mut total = 0;
+        for (partition, is_restoring) in self.later_partitions(deadline).await? {
+            if is_restoring
+                && let Some(OpResult::Restore { records, .. }) =
+                    self.router.write_in(&partition, "restore", Op::AbandonRestore, deadline).await?
+            {
+                total += records;
+            }
+        }
+        Ok(total)
+    }
+}

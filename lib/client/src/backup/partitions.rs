@@ -1,0 +1,58 @@
+//! Distributes the native records of a backup over the partitions of a restore.
+
+use super::upload::Upload;
+use crate::{Error, v1};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use v1::backup_record::Record;
+
+/// The uploads of all partitions in key order, each with whether an earlier run has completed it.
+pub(super) struct Partitions<'a>(Vec<(Upload<'a>, bool)>);
+
+impl<'a> Partitions<'a> {
+    /// Resumes the partitions at `boundaries`. Also returns the number of records that they have.
+    pub(super) async fn begin(first: Upload<'a>, boundaries: Vec<Bytes>) -> Result<(Partitions<'a>, u64), Error> {
+        let (mut all, mut records) = (vec![(first, false)], 0);
+        for start in boundaries {
+            let mut upload = all[0].0.for_partition(start);
+            let progress = upload.begin(Bytes::new()).await?;
+            records += progress.records;
+            all.push((upload, progress.whole));
+        }
+        Ok((Partitions(all), records))
+    }
+
+    /// Sends the records of a page that was read from the partition that started at `source`.
+    pub(super) async fn send(&mut self, source: &[u8], records: Vec<v1::BackupRecord>) -> Result<(), Error> {
+        let index_of = |key: &[u8]| self.0.partition_point(|(upload, _)| upload.start[..] <= *key) - 1;
+        let mut batches: BTreeMap<usize, Vec<_>> = BTreeMap::new();
+        for record in records {
+            let index = match &record.record {
+                Some(Record::Item(item)) => index_of(&item.key),
+                Some(Record::IdempotencyKey(_)) => index_of(source),
+                Some(Record::Retained(_)) => {
+                    (1..self.0.len()).for_each(|index| batches.entry(index).or_default().push(record.clone()));
+                    0
+                }
+                _ => 0,
+            };
+            batches.entry(index).or_default().push(record);
+        }
+        for (index, batch) in batches {
+            if let (upload, false) = &mut self.0[index] {
+                upload.send(&batch).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Completes all partitions. The first comes last, so its state is that of the whole restore.
+    pub(super) async fn finish(self) -> Result<(), Error> {
+        for (upload, is_complete) in self.0.into_iter().rev() {
+            if !is_complete {
+                upload.finish().await?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -28,13 +28,17 @@ use batch::Batch;
 use bytes::Bytes;
 use mareedb_config::bounds::TTL_MS_MAX;
 use mareedb_ipc::wire::stable::command::{
-    Command, IdempotencyKey, LEVEL, Outcome, PARTITION_LEVEL, Rules, Stamp, WATCH_LEVEL, is_from_newer_version, unstamp,
+    Command, IdempotencyKey, LEVEL, Outcome, PARTITION_LEVEL, Rules, SCALE_LEVEL, Stamp, WATCH_LEVEL,
+    is_from_newer_version, unstamp,
 };
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, SealMark};
 use mareedb_ipc::wire::{Revision, encode};
 use mareedb_ipc::world::{Failpoint, failpoint, wall_ms};
 use mareedb_trust::leaf::Kind;
+
+/// The shortest `limits.session_ttl_ms` that any release accepts.
+const SESSION_TTL_MS_MIN: u64 = 120_000;
 
 /// The context in which an entry is applied.
 pub(super) struct ApplyContext<'a> {
@@ -151,7 +155,8 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
                     batch.state.extension.changes_since = batch.state.oldest;
                 } else {
                     // Every write has a session, and a session can expire only after some time has been logged.
-                    batch.state.extension.is_written = before.0 > 0 || batch.sessions().next().is_some();
+                    let expiry_ms = if level >= SCALE_LEVEL { SESSION_TTL_MS_MIN } else { 0 };
+                    batch.state.extension.is_written = before.0 > expiry_ms || batch.sessions().next().is_some();
                     batch.state.extension.changes_since = revision;
                 }
             }

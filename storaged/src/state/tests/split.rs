@@ -183,6 +183,8 @@ fn a_restore_is_split_only_before_its_first_record_and_from_level_5() {
         let origin = SessionRef { session: RandomId(1), sequence: 1, low_water: 1 };
         let restore = Command::Write { origin, epoch: 1, idempotency: None, txn: Op::Restore(Box::new(step)).into() };
         let split = Command::BeginSplit(Box::new(Split { at: "m".into(), child: CHILD, members: "m".into() }));
+        // From level 5, a leadership transfer while the cluster forms does not count as a write.
+        apply(&store, PARENT, u32::from(level == 5), [Command::Tick]);
         apply(&store, PARENT, 1, [Command::Raise { level }, OPEN, restore, split]);
         assert_eq!(store.partitions()[0].last_split, Some((CHILD, rejection)));
         if rejection.is_none() {

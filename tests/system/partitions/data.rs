@@ -105,6 +105,9 @@ async fn a_split_is_transparent_except_for_cross_partition_transactions() {
 
     // LEASE-6: a lease can have keys in any partition. They are deleted when the lease is revoked or expires.
     other.put("k/o", "1").lease(&lease).await.unwrap();
+    // A reader learns the expiry without access to the lease.
+    let mut request = v1::RangeRequest { prefix: Some("k/o".into()), correct_expiry: true, ..Default::default() };
+    assert_ne!(client.next_page(&mut request).await.unwrap().items[0].expires_unix_ms, 0);
     let exported = run_ok(&nodes[0], &["export", "--prefix", "k/o"]);
     let exported: serde_json::Value = serde_json::from_str(exported.lines().next().unwrap()).unwrap();
     assert!(mareedb_testbed::http::json_u64(&exported["expires_unix_ms"]) > Some(1), "{exported}");
@@ -133,6 +136,8 @@ async fn a_split_is_transparent_except_for_cross_partition_transactions() {
     run_ok(&nodes[0], &["tamperlock", "verify"]);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("backup").to_string_lossy().into_owned();
+    let lease = client.lease(Duration::from_secs(600)).await.unwrap();
+    client.put("z/leased", "1").lease(&lease).await.unwrap();
     run_ok(&nodes[1], &["backup", &file]);
     let all = client.list(prefix("k/")).await.unwrap().items;
 
@@ -145,7 +150,17 @@ async fn a_split_is_transparent_except_for_cross_partition_transactions() {
 
     let new = healthy(crate::support::test_cluster(1, "")).await;
     run_ok(&new.cluster.nodes[0], &["restore", &file]);
-    assert_eq!(client_at(&new.cluster.nodes[0]).list(prefix("k/")).await.unwrap().items, all);
+    let (node, restored) = (&new.cluster.nodes[0], client_at(&new.cluster.nodes[0]));
+    assert_eq!(restored.list(prefix("k/")).await.unwrap().items, all);
+    await_partitions(node, "the boundaries", |all| all.iter().map(|it| &it.start).eq(["", "k/m", "k/t"])).await;
+    assert_eq!(restored.put("k/z", "1").idempotency_key("k/z").await.unwrap(), written[0].0);
+    let lease = restored.get("z/leased").await.unwrap().unwrap().lease;
+
+    // A revocation wakes only the partitions that have keys of the lease.
+    await_partitions(node, "sleep", |all| all[1..].iter().all(|it| it.state == "asleep")).await;
+    run_ok(node, &["lease", "revoke", &lease.to_string()]);
+    assert_eq!(restored.get("z/leased").await.unwrap(), None);
+    assert_eq!(await_partitions(node, "a wake-up", |all| all[2].state != "asleep").await[1].state, "asleep");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

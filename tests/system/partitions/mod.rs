@@ -4,6 +4,7 @@ mod data;
 mod leaders;
 mod locks;
 mod older_clients;
+mod outage;
 mod recovery;
 mod spread;
 mod tamperlock;

@@ -1,0 +1,130 @@
+//! Tests what a spread cluster serves while groups have lost their majority, and how they are recovered.
+
+use super::{await_partitions, cli, client_at, run_ok};
+use crate::support::{TIMEOUT, TestCluster, healthy, poll_until, test_cluster};
+use mareedb_api::v1::{self, PartitionStatus};
+use mareedb_client::backup::Writer;
+use mareedb_client::prefix;
+use mareedb_testbed::cluster::Node;
+use mareedb_testbed::tls::Protection;
+use std::collections::BTreeSet;
+
+/// The start and nodes of each partition. No node has all of them.
+const LAYOUT: [(&str, [u8; 3]); 3] = [("", [1, 2, 4]), ("m", [3, 4, 5]), ("t", [1, 2, 3])];
+
+/// Forms a cluster of five nodes, and restores an empty backup with [`LAYOUT`].
+async fn restored_layout() -> TestCluster {
+    let testbed = test_cluster(5, "[audit]\nprefixes = [\"billing/\"]").protected_by(Protection::Users);
+    for node in &testbed.cluster.nodes {
+        node.add_setting("cluster", "placement = \"spread\"").unwrap();
+        node.add_setting("cluster", &format!("zone = \"{}-rack\"", node.name)).unwrap();
+    }
+    let testbed = healthy(testbed).await;
+    let node = &testbed.cluster.nodes[0];
+    await_partitions(node, "spread placement", |all| all[0].voters.len() == 3).await;
+    let partitions = LAYOUT.map(|(start, nodes)| v1::BackupPartition {
+        start: start.into(),
+        voters: nodes.map(|number| format!("node{number}")).into(),
+        replicas_pinned: start != "t",
+        ..Default::default()
+    });
+    let moment = v1::BackupMoment { id: vec![1; 16].into(), partitions: partitions.to_vec(), ..Default::default() };
+    let (file, _) = Writer::new(tempfile::NamedTempFile::new().unwrap(), &moment, None).unwrap().finish().unwrap();
+    run_ok(node, &["restore", file.path().to_str().unwrap()]);
+    let is_like = |(it, wanted): (&PartitionStatus, &v1::BackupPartition)| {
+        BTreeSet::from_iter(&it.voters) == BTreeSet::from_iter(&wanted.voters)
+            && it.replicas_pinned == wanted.replicas_pinned
+    };
+    await_partitions(node, "the layout", |all| all.len() == 3 && all.iter().zip(&partitions).all(is_like)).await;
+    testbed
+}
+
+/// Runs a command until its output contains `expected`, and returns that output.
+async fn await_output(node: &Node, arguments: &[&str], expected: &str) -> String {
+    poll_until(async || {
+        let (_, text) = cli(node, arguments);
+        if text.contains(expected) { Ok(text) } else { Err(format!("{arguments:?}: {text}")) }
+    })
+    .await
+}
+
+/// Checks that node1 shows partition 2, of which it has no replica.
+async fn check_screens(node: &Node) {
+    assert!(run_ok(node, &["cluster", "status"]).contains("any one zone is tolerated (zone node1-rack: node1;"));
+    for (path, field) in [("/v1/cluster/history", "leader_changes"), ("/v1/cluster/overview", "chains")] {
+        poll_until(async || {
+            let rows = node.get_json(path).await.unwrap()[field].take();
+            rows.as_array().unwrap().iter().any(|row| row["group"] == 2).then_some(()).ok_or(rows.to_string())
+        })
+        .await;
+    }
+}
+
+/// PART-9: checks what node3 serves while partition 2 has no majority.
+async fn check_other_partitions(node: &Node) {
+    let expected = "except the following.\nUnavailable: partition 2 (keys from m and before t)\nNO_QUORUM";
+    await_output(node, &["cluster", "status"], expected).await;
+    let client = client_at(node);
+    let lease = client.lease(TIMEOUT).await.unwrap();
+    client.put("y", "1").lease(&lease).await.unwrap();
+    lease.revoke().await.unwrap();
+    assert_eq!(client.get("y").await.unwrap(), None);
+
+    // The key is newer than anything in partition 2, and is on the list's second page.
+    client.put("u", "1").await.unwrap();
+    poll_until(async || {
+        let consistency = v1::Consistency::Stale.into();
+        let mut request = v1::RangeRequest { start: "m".into(), consistency, limit: 1, ..Default::default() };
+        let pages = [client.next_page(&mut request).await.unwrap(), client.next_page(&mut request).await.unwrap()];
+        let keys = pages.map(|page| page.items[0].key.clone());
+        (keys == ["n", "u"]).then_some(()).ok_or(format!("{keys:?}"))
+    })
+    .await;
+
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("backup").to_string_lossy().into_owned();
+    let text = run_ok(node, &["backup", "--partial", &file]);
+    assert!(text.contains(" 3 keys") && text.contains("PARTIAL: it lacks keys from m and before t"), "{text}");
+    assert!(cli(node, &["backup", "--partial", &file]).1.contains("never replaces"));
+    assert!(cli(node, &["restore", &file]).1.contains("the backup is partial"));
+}
+
+/// REC-5
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_that_loses_three_of_five_nodes_is_recovered_group_by_group() {
+    let mut testbed = restored_layout().await;
+    let nodes = &mut testbed.cluster.nodes;
+    let client = client_at(&nodes[2]);
+    for key in ["a", "n", "z"] {
+        client.put(key, "kept").await.unwrap();
+    }
+    await_output(&nodes[2], &["get", "n", "--stale"], "kept").await;
+    check_screens(&nodes[0]).await;
+
+    nodes[3..].iter_mut().for_each(|node| node.kill9().unwrap());
+    check_other_partitions(&nodes[2]).await;
+    await_output(&nodes[2], &["partition", "recover", "meta"], "a majority of the voters").await;
+    await_output(&nodes[0], &["partition", "recover", "2"], "partition recover 2 --lost node4,node5").await;
+    run_ok(&nodes[0], &["partition", "recover", "2", "--lost", "node4,node5"]);
+    let is_healed = |all: &[PartitionStatus]| all[1].failures_tolerated == 1 && all[1].arriving.is_empty();
+    for node in &nodes[..3] {
+        await_partitions(node, "three new replicas", is_healed).await;
+    }
+
+    nodes[0].kill9().unwrap();
+    for node in &nodes[1..3] {
+        await_output(node, &["cluster", "status"], "2/5 online").await;
+    }
+    let plan = await_output(&nodes[2], &["partition", "recover", "meta"], "--lost node1,node4,node5").await;
+    let best = nodes.iter().find(|node| plan.contains(&format!("from {}", node.name))).unwrap();
+    run_ok(best, &["partition", "recover", "meta", "--lost", "node1,node4,node5"]);
+    await_output(&nodes[2], &["cluster", "status"], "2/2 online").await;
+
+    // A time is resolved without the first partition. It precedes the restore, whose revisions are a minute ahead.
+    let (_, text) = cli(&nodes[2], &["get", "z", "--at", "1s"]);
+    assert!(text.contains("compacted"), "{text}");
+    run_ok(&nodes[2], &["partition", "recover", "1", "--lost", "removed"]);
+    await_output(&nodes[2], &["cluster", "status"], "REPLICAS_MISSING").await;
+    assert_eq!(client.delete_range(prefix("n")).await.unwrap(), 1);
+    assert_eq!(client.count(prefix("")).await.unwrap(), 3);
+}

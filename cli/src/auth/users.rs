@@ -133,7 +133,7 @@ impl UserCommand {
             }
             UserCommand::Password { name, no_password } => {
                 let password = Some(if no_password { String::new() } else { password::new(&name)? });
-                message = format!("{name} has {} password", if no_password { "no" } else { "a new" });
+                message = format!("{name} has {} password", if no_password { "no" } else { "the given" });
                 request.change_user = Some(v1::UserChange { name, password, ..v1::UserChange::default() });
             }
             UserCommand::Grant(user) => {

@@ -213,18 +213,24 @@ mod tests {
         assert!(unread(&first).is_some());
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test]
     async fn a_waiting_response_disconnects_only_the_clients_that_do_not_read() {
         let budget =
             StreamBudget::new(&Budgets { streamed: 900, largest_page: 200, ..Budgets::of(&Default::default()) });
         let [stalled, reading, unserved, waiting] = std::array::from_fn(|_| Recipient::current());
         let _frames = [budget.frame(&stalled).await, budget.frame(&reading).await].map(|it| it.attach(vec![0; 300]));
         let _unencoded = budget.frame(&unserved).await;
-        for _ in 0..3 {
-            reading.0.unwritten.set_progress(tokio::time::Instant::now());
-            assert!(timeout(STALL_LIMIT / 2, budget.frame(&waiting)).await.is_err());
+        let now = tokio::time::Instant::now();
+        for client in [&stalled, &reading, &unserved] {
+            client.0.unsent_frames.set_progress(now - STALL_LIMIT);
+            client.0.unwritten.set_progress(now - STALL_LIMIT);
+        }
+        reading.0.unwritten.set_progress(now + 60 * STALL_LIMIT);
+        tokio::select! {
+        _ = budget.frame(&waiting) => panic!("all frames are in use"),
+        () = stalled.0.must_close.notified() => {}
         }
         let is_closed = |it: Recipient| futures::FutureExt::now_or_never(it.0.must_close.notified()).is_some();
-        assert_eq!([stalled, reading, unserved, waiting].map(is_closed), [true, false, false, false]);
+        assert_eq!([reading, unserved, waiting].map(is_closed), [false; 3]);
     }
 }

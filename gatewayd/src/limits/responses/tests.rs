@@ -343,21 +343,22 @@ async fn a_connection_is_closed_when_a_reset_does_not_free_the_response() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn a_stalled_etcd_stream_loses_its_connection_and_is_not_reset() {
     for is_memory_short in [true, false] {
-        let (watchdog, budget) = (Watchdog::new(LATER), Arc::new(WatchBudget::new(10 * BYTES)));
+        let (watchdog, budget) =
+            (Watchdog::new(if is_memory_short { 2 * LATER } else { SOON }), Arc::new(WatchBudget::new(10 * BYTES)));
         let (alive, mut reset) = oneshot::channel::<()>();
-        let (own, started) = (budget.clone(), Instant::now());
+        let (own, (stall, stalled)) = (budget.clone(), oneshot::channel());
         watchdog.stream_executor().execute(async move {
             let mut watch = ResponseBody::for_etcd_stream(pages(&[BYTES]), &own).unwrap();
             let _held = (alive, chunk(&mut watch).await);
+            stall.send(()).unwrap();
             pending::<()>().await;
         });
-        tokio::time::sleep(2 * watches::SHARED_STALL_LIMIT).await;
+        stalled.await.unwrap();
         assert_eq!(budget.has_capacity(if is_memory_short { 10 * BYTES } else { 1 }), !is_memory_short);
-        timeout(2 * LATER, watchdog.unread_response()).await.unwrap();
-        assert_eq!(started.elapsed() < LATER, is_memory_short);
+        timeout(LATER, watchdog.unread_response()).await.unwrap();
         assert!(poll!(&mut reset).is_pending());
     }
 }

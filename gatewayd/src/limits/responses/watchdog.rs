@@ -9,6 +9,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
+/// The longest time that a stream waits for its connection to be closed.
+const CLOSE_LIMIT: Duration = Duration::from_secs(10);
+
 /// Polls until ready. Returns `None` if the task's client has read nothing for too long.
 pub(super) async fn poll_unless_stalled<T>(
     limit: Duration,
@@ -123,7 +126,7 @@ where
                 if ended.is_none() && !CLIENT.with(Client::may_reset) {
                     // The stream ends with its connection. Dropping it earlier would reset it.
                     connection.must_close.notify_one();
-                    drop(tokio::time::timeout(limit, stream).await);
+                    drop(tokio::time::timeout(CLOSE_LIMIT, stream).await);
                     return;
                 }
                 ended.is_none().then(|| connection.unwritten.last_progress())

@@ -19,7 +19,7 @@ const BACKLOG_BYTES_MAX: usize = 32 << 10;
 /// Under memory pressure, a watch is evicted if its client has read nothing for this long.
 pub(super) const STALL_LIMIT: Duration = Duration::from_secs(1);
 /// The same limit for a watch whose eviction also interrupts the other calls of its connection.
-pub(super) const SHARED_STALL_LIMIT: Duration = Duration::from_secs(5);
+const SHARED_STALL_LIMIT: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
 /// Pairs of a maximum message size and the sixths of the budget that such messages may fill. Large messages leave
 /// capacity for smaller ones.
 const SHARES: [(usize, usize); 3] = [(16 << 10, 6), (128 << 10, 5), (usize::MAX, 4)];

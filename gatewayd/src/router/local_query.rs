@@ -213,22 +213,6 @@ impl Router {
         }
     }
 
-    /// Queries the leader of a sleeping partition without waking it, and therefore without confirming that it still
-    /// leads. Returns `None` if the partition is awake or the query fails.
-    pub(crate) async fn query_asleep(
-        &self,
-        partition: &PartitionRef,
-        kind: LocalQueryKind,
-        deadline: Instant,
-    ) -> Option<LocalQueryResponse> {
-        let view = self.view()?;
-        let group = view.group(partition.group)?;
-        let min_index = group.partition.as_ref().filter(|it| it.is_asleep)?.committed?;
-        let query = LocalQuery { group: group.id, epoch: partition.range.epoch, min_index, kind };
-        let until = deadline.min(Instant::now() + RESPONSE_GRACE);
-        timeout_at(until, self.try_node(Some(group.leader?), query, false, until)).await.ok()?.ok()?.ok()
-    }
-
     /// Returns the replica status of the first partition.
     pub(crate) async fn replica_status(
         &self,

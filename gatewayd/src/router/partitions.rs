@@ -251,6 +251,9 @@ impl Router {
         }
     }
 
+    /// The `applied_index` of a page for which each replica returned its own state.
+    pub(crate) const MIXED_INDEX: u64 = u64::MAX;
+
     /// Reads a range that spans partitions. All partitions are read at one revision, so this page and the following
     /// ones form a consistent snapshot. That requires their leaders, so the read is linearizable even if the client
     /// allowed stale data.
@@ -281,7 +284,11 @@ impl Router {
         }
         let oldest = self.clocks(&ranges, ReadConsistency::Local, deadline).await?.into_iter().min();
         let page = self.scan_at(kind, query, &scan, (scan.revision, freshness), deadline).await?;
-        Ok(ReadResponse { revision: scan.revision.or(oldest).unwrap_or_default(), ..page })
+        Ok(ReadResponse {
+            revision: scan.revision.or(oldest).unwrap_or_default(),
+            applied_index: Self::MIXED_INDEX,
+            ..page
+        })
     }
 
     async fn scan_at(

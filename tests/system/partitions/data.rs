@@ -156,11 +156,8 @@ async fn a_split_is_transparent_except_for_cross_partition_transactions() {
     assert_eq!(restored.put("k/z", "1").idempotency_key("k/z").await.unwrap(), written[0].0);
     let lease = restored.get("z/leased").await.unwrap().unwrap().lease;
 
-    // A revocation wakes only the partitions that have keys of the lease.
-    await_partitions(node, "sleep", |all| all[1..].iter().all(|it| it.state == "asleep")).await;
     run_ok(node, &["lease", "revoke", &lease.to_string()]);
     assert_eq!(restored.get("z/leased").await.unwrap(), None);
-    assert_eq!(await_partitions(node, "a wake-up", |all| all[2].state != "asleep").await[1].state, "asleep");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -78,10 +78,12 @@ impl Changes<'_> {
             router.view().is_some_and(|view| view.member_named(name).is_some_and(|it| it.online && !it.draining))
         };
         let factor = self.list.replication_factor.unwrap_or(0) as usize;
+        let group = router.partition_of(&wanted.start).group;
         if !(1..=factor).contains(&nodes.len()) || !nodes.iter().all(is_available) {
-            return Ok(());
+            // It may have inherited the pin of the first partition.
+            return self.ensure(wanted, PartitionAction::Unpin { group }, |it| !it.replicas_pinned).await;
         }
-        let action = PartitionAction::Place { group: router.partition_of(&wanted.start).group, nodes: nodes.clone() };
+        let action = PartitionAction::Place { group, nodes: nodes.clone() };
         self.ensure(wanted, action, |it| {
             let has = |name| [&it.voters, &it.learners, &it.arriving].iter().any(|names| names.contains(name));
             it.replicas_pinned && nodes.iter().all(|name| has(name) && !it.leaving.contains(name))
@@ -179,6 +181,10 @@ impl BackupService {
 
     /// Abandons the restore in the partitions after the first, and returns the number of their records.
     pub(super) async fn abandon_later_partitions(&self, deadline: Instant) -> Result<u64, ApiError> {
+        // The first partition finishes last. Without a native restore, the others need not be available.
+        if !self.router.replica_status(ReadConsistency::Linearizable, deadline).await?.is_restoring {
+            return Ok(0);
+        }
         let mut total = 0;
         for (partition, is_restoring) in self.later_partitions(deadline).await? {
             if is_restoring

@@ -4,7 +4,7 @@ use super::convert::{self, to_item};
 use super::{BOUND_BYTES_MAX, KvService, TXN_BOUND_BYTES_MAX, check_bounds, freshness};
 use crate::auth::Caller;
 use crate::limits::admission::Kind;
-use crate::router::{Freshness, unexpected_response};
+use crate::router::{Router, unexpected_response};
 use bytes::Bytes;
 use mareedb_api::keys::{after_prefix, next_key};
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -121,7 +121,7 @@ impl KvService {
         let max_bytes = u32::try_from(self.router.config.limits.page_bytes_max).unwrap_or(u32::MAX);
         let revision = self.revision_for(caller, request.revision, request.at_unix_ms, deadline).await?;
         let query = if order == Order::Key {
-            Query::Range { start: start.clone(), end: end.clone(), limit, max_bytes, revision, keys_only }
+            Query::Range { start: start.clone(), end, limit, max_bytes, revision, keys_only }
         } else {
             // The query may be forwarded to the leader, which must support it.
             self.router.await_watch_level(deadline).await?;
@@ -131,7 +131,7 @@ impl KvService {
             let after = request.after.as_ref().map(|item| (sorted_by(item), item.key.clone()));
             Query::Sorted(Box::new(Sorted {
                 start: start.clone(),
-                end: end.clone(),
+                end,
                 limit,
                 max_bytes,
                 revision,
@@ -145,16 +145,13 @@ impl KvService {
             self.correct_expiry(&mut response.items, deadline).await?;
         }
         let last = response.items.last().filter(|_| response.more);
-        let is_mixed = freshness == Freshness::Stale
-            && revision.is_none()
-            && self.router.has_outage(&start, &end)
-            && self.router.partitions(&start, &end).len() > 1;
+        let is_mixed = response.applied_index == Router::MIXED_INDEX;
         Ok(Page {
-            next_revision: if is_mixed { 0 } else { response.revision.0 },
+            next_revision: if is_mixed && revision.is_none() { 0 } else { response.revision.0 },
             next: last.map(|last| next_after(last, order)),
             items: response.items.into_iter().map(to_item).collect(),
             revision: response.revision.0,
-            age_ms: self.age_ms(freshness, &start, response.applied_index),
+            age_ms: self.age_ms(freshness, &start, response.applied_index).filter(|_| !is_mixed),
         })
     }
 

@@ -46,12 +46,6 @@ impl LeaseService {
     /// in a partition without a majority, are expired by their partition's leader.
     pub(super) async fn revoke_adopted(&self, lease: u64, by: &str, deadline: Instant) -> Result<(), ApiError> {
         let revoke = |part: PartitionRef| async move {
-            let asleep =
-                self.router.query_asleep(&part, LocalQueryKind::Leases { from: lease, limit: 1 }, deadline).await;
-            if matches!(asleep, Some(LocalQueryResponse::Leases(found)) if found.iter().all(|it| it.id != lease)) {
-                return Ok(());
-            }
-
             if self.leases_in(&part, (lease, 1), ReadConsistency::Linearizable, deadline).await? == [lease] {
                 match self.router.write_in_for(by, &part, "revoke", Op::Revoke { lease }, deadline).await {
                     Ok(Some(OpResult::Expire { more: true })) => expire_due(&self.router, &part).await,

@@ -394,7 +394,7 @@ async fn prefix_reader_sees_no_partition_boundaries_and_the_cli_explains_missing
     let lease = granted["lease"].as_str().unwrap();
     assert_eq!(as_user(&anna, &format!("put shop/held v --lease {lease}")).0, 0);
     let (code, output) = as_user(&secret, "export --prefix shop/ -");
-    assert!(code != 0 && output.contains("its expiry time is unknown"), "{output}");
+    assert!(code == 0 && output.contains("expires_unix_ms"), "{output}");
 
     let (_, output) = as_user(&secret, "doctor");
     assert!(output.contains("denies you access to its status") && !output.contains("systemctl restart"), "{output}");

@@ -138,7 +138,7 @@ pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
         .await?;
     table
         .step("drain", async {
-            cli(&nodes[0], &["cluster", "drain", &nodes[1].name])?;
+            cli(&nodes[0], &["cluster", "drain", &nodes[1].name, "--move-replicas"])?;
             await_spread(&[0, 2, 3, 4, 5].map(|at| &nodes[at])).await
         })
         .await?;

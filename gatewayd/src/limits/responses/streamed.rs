@@ -195,8 +195,8 @@ mod tests {
     use mareedb_config::Config;
     use std::iter::from_fn;
 
-    #[test]
-    fn etcd_21_neither_spare_memory_nor_one_stalled_connection_blocks_the_others() {
+    #[tokio::test]
+    async fn etcd_21_neither_spare_memory_nor_one_stalled_connection_blocks_the_others() {
         let mut config = Config::default();
         config.limits.memory_bytes = 64 << 20;
         let budget = StreamBudget::new(&Budgets::of(&config));

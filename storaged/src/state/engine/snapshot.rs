@@ -3,7 +3,7 @@
 use super::levels::{self, Run};
 use super::memtable::Memtable;
 use super::merge::{Direction, Entries, Merge};
-use super::table::Table;
+use super::table::{FAMILIES, Table};
 use super::{Contents, Layer, Pair};
 use crate::state::error::StoreError;
 use bytes::Bytes;
@@ -133,9 +133,10 @@ impl Snapshot {
             match source {
                 Source::Memory(memtable) => Some(memtable.scan(from(), Direction::Forward, self.seqno)),
                 Source::Tables(run) => {
-                    let tables = run.between(first, last);
-                    let is_recent = tables.iter().any(|table| table.get_highest_seqno() >= since);
-                    is_recent.then(|| scan_tables(tables, from(), Direction::Forward))
+                    let is_recent = |tables: &[Table]| tables.iter().any(|table| table.get_highest_seqno() >= since);
+                    // For a short run, this is cheaper than comparing keys.
+                    let tables = (run.0.len() > FAMILIES || is_recent(&run.0)).then(|| run.between(first, last))?;
+                    is_recent(tables).then(|| scan_tables(tables, from(), Direction::Forward))
                 }
             }
         });

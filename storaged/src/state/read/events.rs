@@ -18,13 +18,16 @@ pub(super) struct EventReader<'a> {
     space: HistorySpace,
     /// Whether the last written version was still current, in which case the next one probably is too.
     expects_current: bool,
+    /// Which of the searched runs had the last written version. Keys that are renewed periodically enter the history
+    /// after similar times.
+    likely_run: usize,
     /// The version that the last lookup found directly after its own, with the revision that replaced it.
     replaced: Option<(Revision, Stored)>,
 }
 
 impl<'a> EventReader<'a> {
     pub(super) fn new(pin: &'a Pin, space: HistorySpace) -> EventReader<'a> {
-        EventReader { pin, space, expects_current: true, replaced: None }
+        EventReader { pin, space, expects_current: true, likely_run: 0, replaced: None }
     }
 
     fn at(&self, revision: Revision) -> ReadPoint {
@@ -46,7 +49,9 @@ impl<'a> EventReader<'a> {
         }
         self.expects_current = false;
         let [first, last] = [revision, Revision(0)].map(|at| self.space.key(keys::history(key, at)));
-        for pairs in self.pin.stored().search_since(&first, &last, seqno) {
+        let (snapshot, likely) = (self.pin.stored(), self.likely_run);
+        let runs = || snapshot.search_since(&first, &last, seqno).enumerate();
+        for (run, pairs) in runs().nth(likely).into_iter().chain(runs().filter(|(run, _)| *run != likely)) {
             let mut written = None;
             for pair in pairs {
                 let (tree_key, raw) = pair?;
@@ -57,6 +62,7 @@ impl<'a> EventReader<'a> {
                     }
                     break;
                 }
+                self.likely_run = run;
                 if ValuePointer::decode(&stored.raw).is_some() {
                     // SM-13: a newer run has another pointer if the value has been moved.
                     return Ok(self.pin.stored().get(&tree_key)?.map(|raw| Stored { raw, ..stored }));

@@ -1,6 +1,7 @@
 //! Tests tampering with the files of real nodes. The replica is quarantined, reported and rebuilt, and no client
 //! receives wrong data.
 
+use crate::partitions::client_at;
 use crate::support::{TIMEOUT, TestCluster, healthy, is_degraded_by, stop_and_verify, test_cluster};
 use crate::support::{code_and_text, kill_and_await_daemons, stop};
 use http::Method;
@@ -17,9 +18,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-/// The number of keys written before any file is modified. Their values fit in one table.
-const KEYS: usize = 600;
-const VALUE_BYTES: usize = 2000;
+/// The number of keys written before any file is modified.
+const KEYS: usize = 3 * KEYS_PER_TXN;
+/// A flush can occur between any two entries, so each must be enough for a large table.
+const KEYS_PER_TXN: usize = 128;
+const VALUE_BYTES: usize = 4000;
 
 fn value(key: usize) -> Vec<u8> {
     format!("{key:0VALUE_BYTES$}").into_bytes()
@@ -56,10 +59,9 @@ async fn await_rebuilt(testbed: &TestCluster, index: usize) -> Value {
 
 /// Writes the initial keys, and waits until each of the three nodes has them in a table.
 async fn fill(testbed: &TestCluster) {
-    let mut client = testbed.cluster.nodes[0].client();
-    for key in 0..KEYS {
-        let response = client.put(&format!("old-{key}"), &value(key)).await;
-        assert_eq!(response.unwrap().status, 200);
+    let client = client_at(&testbed.cluster.nodes[0]);
+    for keys in Vec::from_iter(0..KEYS).chunks(KEYS_PER_TXN) {
+        keys.iter().fold(client.txn(), |txn, key| txn.put(format!("old-{key}"), value(*key))).await.unwrap();
     }
     for node in &testbed.cluster.nodes {
         await_chain(node, |it| is_intact(it) && largest_table(node).is_some()).await;

@@ -166,7 +166,10 @@ async fn many_keys_and_leases_are_listed_and_deleted() {
     }
     let lease = client.leases().lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 1, keys: true }).await.unwrap();
     assert!(lease.get_ref().keys.iter().eq(keys.iter().step_by(3)));
-    let deleted = client.kv().delete_range(delete("many/")).await.unwrap().into_inner();
+    // An unoptimized build on a busy machine can need more than the default of 7 s.
+    let mut request = tonic::Request::new(delete("many/"));
+    request.set_timeout(TIMEOUT);
+    let deleted = client.kv().delete_range(request).await.unwrap().into_inner();
     assert_eq!(deleted.deleted, 101_000);
     assert!(deleted.prev_kvs.iter().map(|pair| &pair.key).eq(&keys));
     assert_eq!(client.kv().range(range("many/")).await.unwrap().get_ref().count, 0);

@@ -18,7 +18,7 @@ use mareedb_testbed::tls;
 use std::time::{Duration, Instant};
 
 /// Returns a client that connects only to `node`.
-fn client_at(node: &Node) -> Client {
+pub fn client_at(node: &Node) -> Client {
     Client::from(Connection::secured(vec![node.grpc()], TIMEOUT / 4, tls::security(node.rest())))
 }
 

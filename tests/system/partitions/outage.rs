@@ -123,6 +123,8 @@ async fn a_cluster_that_loses_three_of_five_nodes_is_recovered_group_by_group() 
     // A time is resolved without the first partition. It precedes the restore, whose revisions are a minute ahead.
     let (_, text) = cli(&nodes[2], &["get", "z", "--at", "1s"]);
     assert!(text.contains("compacted"), "{text}");
+    // A recovery is rejected until the last report of the former leader has expired.
+    await_output(&nodes[2], &["partition", "recover", "1"], "partition recover 1 --lost removed").await;
     run_ok(&nodes[2], &["partition", "recover", "1", "--lost", "removed"]);
     await_output(&nodes[2], &["cluster", "status"], "REPLICAS_MISSING").await;
     assert_eq!(client.delete_range(prefix("n")).await.unwrap(), 1);

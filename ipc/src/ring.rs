@@ -17,6 +17,7 @@ pub(crate) const AT_SLEEPING: usize = 384;
 pub(crate) const AT_WAITING: usize = 512;
 pub(crate) const AT_SENDER_ATTACHMENT: usize = 640;
 pub(crate) const AT_RECEIVER_ATTACHMENT: usize = 768;
+const AT_ORIGIN: usize = 896;
 
 /// The granularity at which memory is returned to the kernel, unless the system page size is larger.
 pub(crate) const PAGE_BYTES: u64 = 4096;
@@ -137,8 +138,16 @@ impl Ring {
         usize::try_from(self.capacity / 4).expect("rings fit into memory") - RECORD_HEADER_BYTES
     }
 
+    /// Moves `position` to the first page of the data area. Only the producer may do this, and only while the ring is
+    /// empty (RING-11). The consumer sees the change with the next tail.
+    pub(crate) fn restart_at(&self, position: u64) {
+        self.map.word(AT_ORIGIN).store(position, std::sync::atomic::Ordering::Release);
+    }
+
     /// Returns the offset of `position` in the data area and the number of bytes before the ring wraps.
     fn locate(&self, position: u64) -> (usize, usize) {
+        // RING-3: any origin gives an offset within the ring, and a wrong one makes the record invalid.
+        let position = position.wrapping_sub(self.load(AT_ORIGIN) & !(PAGE_BYTES - 1));
         let at = usize::try_from(position & (self.capacity - 1)).expect("rings fit into memory");
         let until_wrap = usize::try_from(self.capacity).expect("rings fit into memory") - at;
         (at, until_wrap)

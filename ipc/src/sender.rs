@@ -6,6 +6,7 @@ use crate::ring::{
     AT_SENDER_ATTACHMENT, AT_SLEEPING, AT_TAIL, AT_WAITING, PAGE_BYTES, POSITION_MAX, RECORD_HEADER_BYTES, Ring,
     RingError, checksum_seed, record_bytes,
 };
+use crate::topology::Channel;
 use crate::wire::{Encoded, RandomId, encode_into};
 use crate::world::now;
 use serde::Serialize;
@@ -42,6 +43,8 @@ pub struct Sender {
     /// Whether the ring may hold memory that still has to be reclaimed.
     retains_memory: bool,
     may_retain_memory: bool,
+    /// Whether any unused page may hold memory, because the records have moved since `reclaimed` was set.
+    has_moved: bool,
     scratch: Vec<u8>,
 }
 
@@ -52,8 +55,9 @@ impl Sender {
         let published = ring.tail();
         let mut sender = Sender {
             head: 0,
+            reclaimed: published,
             // The previous run may have left up to one lap unreclaimed.
-            reclaimed: published.saturating_sub(ring.capacity),
+            has_moved: true,
             reclaim_at: published.saturating_add(RECLAIM_INTERVAL_BYTES.min(ring.capacity / 4)),
             interval_start: now(),
             retains_memory: true,
@@ -155,6 +159,11 @@ impl Sender {
             self.reclaim_at = self.written.saturating_add(RECLAIM_INTERVAL_BYTES.min(self.ring.capacity / 4));
             if !is_busy {
                 self.reclaim()?;
+            } else if matches!(self.ring.link.channel, Channel::Read(_)) && self.head()? == self.written {
+                // RING-11: a long read sends one page of results at a time. Reusing the same memory for them saves two
+                // page faults for each 4 KiB of the first lap, and keeps the ring in the CPU's cache.
+                self.ring.restart_at(self.written);
+                self.has_moved = true;
             }
             // A backlog also counts, because its memory must be reclaimed after the consumer has processed it.
             self.retains_memory = is_busy || self.written - self.head > RECLAIM_INTERVAL_BYTES;
@@ -178,9 +187,10 @@ impl Sender {
     /// Frees the memory of the records released since the last call. Only the producer may do this (RING-10).
     fn reclaim(&mut self) -> Result<(), RingError> {
         let head = self.head()?;
-        // Records more than one lap old have already been overwritten.
-        let from = self.reclaimed.max(self.written.saturating_sub(self.ring.capacity));
-        self.ring.free_pages(from, head);
+        // These positions are one lap ahead, so that they cannot be negative. Records that are more than one lap old
+        // have already been overwritten.
+        let from = if std::mem::take(&mut self.has_moved) { 0 } else { self.reclaimed + self.ring.capacity };
+        self.ring.free_pages(from.max(self.written), head + self.ring.capacity);
         // A partly released page is left for the next call.
         self.reclaimed = head & !(PAGE_BYTES - 1);
         Ok(())
@@ -289,7 +299,10 @@ mod tests {
             Mapping::new(&self.0, HEADER_BYTES + CAPACITY_LEN, true).unwrap()
         }
         fn ring(&self) -> Ring {
-            let link = LinkId { from: Role::Consensus, to: Role::Storage, channel: Channel::Log(0) };
+            self.ring_of(Channel::Log(0))
+        }
+        fn ring_of(&self, channel: Channel) -> Ring {
+            let link = LinkId { from: Role::Consensus, to: Role::Storage, channel };
             Ring::open(self.map(), link, CAPACITY, RandomId(1)).unwrap()
         }
         fn bytes(&self) -> u64 {
@@ -373,6 +386,38 @@ mod tests {
         // Only the header and the next page to be written remain.
         assert!(memory.bytes() <= 3 * PAGE_BYTES, "{}", memory.bytes());
         send(&mut sender);
+    }
+
+    /// RING-11
+    #[test]
+    fn a_busy_read_ring_reuses_its_memory_whenever_it_is_empty() {
+        for burst in [1, 7] {
+            let memory = Memory::new();
+            let ring = || memory.ring_of(Channel::Read(0));
+            let (mut sender, mut sent) = (Sender::attach(ring(), doorbell(), true).unwrap(), 0);
+            let page = |number: u64| message(number).repeat(500);
+            while sender.tail() < 3 * CAPACITY {
+                for number in sent..sent + burst {
+                    sender.interval_start = now();
+                    sender.try_send_encoded(&page(number)).unwrap().unwrap();
+                }
+                sender.publish();
+                // Simulate a restart of the consumer, and sometimes of the producer.
+                let mut receiver = Receiver::attach(ring(), doorbell()).unwrap();
+                while let Some((bytes, end)) = receiver.try_recv_encoded().unwrap() {
+                    assert!(bytes == page(sent), "message {sent}");
+                    receiver.release(end);
+                    sent += 1;
+                }
+                if sent.is_multiple_of(50) {
+                    sender = Sender::attach(ring(), doorbell(), true).unwrap();
+                }
+            }
+            assert!(burst > 1 || memory.bytes() <= 3 * RECLAIM_INTERVAL_BYTES, "{} bytes", memory.bytes());
+            advance_time(&mut sender, IDLE_TIMEOUT);
+            sender.reclaim_if_idle().unwrap();
+            assert!(memory.bytes() <= 3 * PAGE_BYTES, "{} bytes", memory.bytes());
+        }
     }
 
     /// RING-10: memory is also reclaimed if the consumer releases it after the producer has gone idle.

@@ -55,14 +55,14 @@ impl Exchange<'_> {
     }
 
     pub(super) async fn waiting(&self, handler: UnaryHandler, request: Request) -> Result<Response, EtcdError> {
-        let (interruption, deadline) = (self.admit(request.headers())?, self.deadline(request.headers()));
+        let (interruption, deadlines) = (self.admit(request.headers())?, self.deadlines(request.headers()));
         let response = async {
             let needs_leader = requires_leader(request.headers());
-            let (message, _) = self.read_message(request, deadline).await?;
+            let (message, _) = self.read_message(request, deadlines.waiting).await?;
             self.check_leader(needs_leader).await?;
             let reply = tokio::select! {
                 biased;
-                reply = handler(&self.api.service, &self.caller, message, deadline) => reply?,
+                reply = handler(&self.api.service, &self.caller, message, deadlines.execution(Instant::now())) => reply?,
                 error = interruption => return Err(error),
             };
             self.respond(ResponseKind::Written, reply.message).await

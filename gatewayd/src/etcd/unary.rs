@@ -5,9 +5,10 @@ use super::calls::UnaryHandler;
 use super::decoder::DecodeError;
 use super::format::Reply;
 use super::{Exchange, Format, Response};
-use crate::grpc::{fill_timeout, parse_timeout_ms};
+use crate::grpc::{parse_timeout_ms, without_margin};
 use crate::limits::byte_budget::{Metered, RequestCapacity};
 use crate::limits::memory::SMALL_BYTES;
+use crate::limits::request_queue::Need;
 use crate::limits::responses::{ResponseBody, ResponseCapacity, ResponseKind, wait_for_capacity};
 use crate::rest::convert;
 use crate::service::etcd::{EtcdError, Listed};
@@ -21,11 +22,37 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The timeout of a request without `grpc-timeout`, as in an etcd with default settings.
+/// The time for executing a request without `grpc-timeout`, as in an etcd with default settings.
 const DEFAULT_TIMEOUT_MS: u64 = 7_000;
 
 /// A large request has reserved memory for which others may be waiting, so its body must keep arriving.
 const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// The time limits of a call. Waiting for memory does not count as execution, just as etcd does not time an upload.
+#[derive(Clone, Copy)]
+pub(super) struct Deadlines {
+    /// The end of all waits for memory.
+    pub(super) waiting: Instant,
+    /// The client's deadline, if it has one.
+    given: Option<Instant>,
+    /// The time for one execution. Sessions are retained for long enough only up to `limits.timeout_ms_max` (ONCE-1).
+    execution: Duration,
+}
+
+impl Deadlines {
+    fn new(now: Instant, given_ms: Option<u64>, max_ms: u64) -> Deadlines {
+        let given = given_ms.map(|ms| now + Duration::from_millis(without_margin(ms)));
+        let execution_ms = if given.is_some() { max_ms } else { without_margin(DEFAULT_TIMEOUT_MS).min(max_ms) };
+        let waiting = given.unwrap_or(now + Duration::from_millis(max_ms));
+        Deadlines { waiting, given, execution: Duration::from_millis(execution_ms) }
+    }
+
+    /// Returns the deadline of an execution that starts at `now`.
+    pub(super) fn execution(self, now: Instant) -> Instant {
+        let end = now + self.execution;
+        self.given.map_or(end, |given| given.min(end))
+    }
+}
 
 /// Converts the error of a [`Metered`] body.
 fn body_error(status: tonic::Status) -> EtcdError {
@@ -40,7 +67,8 @@ impl Exchange<'_> {
         request: Request,
     ) -> impl Future<Output = Result<Response, EtcdError>> {
         let response = async move {
-            let deadline = self.deadline(request.headers());
+            let deadlines = self.deadlines(request.headers());
+            let deadline = deadlines.waiting;
             let (_place, needs_leader) = (self.enter(kind)?, requires_leader(request.headers()));
             let (message, capacity) = self.read_message(request, deadline).await?;
             // curl would lose an error that precedes the end of its request.
@@ -48,7 +76,8 @@ impl Exchange<'_> {
             let mut expected_bytes = 0;
             loop {
                 let room = self.wait_for_room(kind, expected_bytes, deadline).await?.filter(|_| expected_bytes > 0);
-                let Listed { message: reply, lists } = self.execute(handler, message.clone(), deadline).await?;
+                let executed = self.execute(handler, message.clone(), deadlines.execution(Instant::now()));
+                let Listed { message: reply, lists } = executed.await?;
                 drop(room);
                 if let Some(lists) = lists {
                     // Boxed, because it would make the future of every call larger.
@@ -80,12 +109,9 @@ impl Exchange<'_> {
         room.map(Some).ok_or(EtcdError::TooManyRequests).inspect_err(|_| budget.count_rejection())
     }
 
-    pub(super) fn deadline(&self, headers: &HeaderMap) -> Instant {
-        let router = &self.api.router;
+    pub(super) fn deadlines(&self, headers: &HeaderMap) -> Deadlines {
         let given = headers.get("grpc-timeout").and_then(|text| parse_timeout_ms(text.to_str().ok()?));
-        let mut timeout_ms = 0;
-        fill_timeout(router, given.or(Some(DEFAULT_TIMEOUT_MS)), &mut timeout_ms);
-        Instant::now() + Duration::from_millis(timeout_ms)
+        Deadlines::new(Instant::now(), given, self.api.router.config.limits.timeout_ms_max)
     }
 
     /// Reads a body to its end (BODY-1). Returns its only message, and the capacity that the message holds.
@@ -102,9 +128,29 @@ impl Exchange<'_> {
         let until = Instant::now() + Duration::from_millis(router.config.limits.timeout_ms_max);
         let (mut decoder, mut found, mut received) = (self.decoder(&mut request), None, 0);
         let mut body = Metered::request(request, None, until).into_body();
-        let mut is_large = false;
-        loop {
-            let frame = match is_large {
+        let (first_window, stream_window) =
+            (router.budgets.first_window as usize, router.budgets.stream_window as usize);
+        for frames in 0_u64.. {
+            // A compressed message is larger than its body.
+            let held = received.max(found.as_ref().map_or(0, Bytes::len));
+            let expected = match decoder.announced_bytes().or(length) {
+                Some(bytes) => bytes.min(router.body_bytes_max()),
+                None if found.is_none() && received > SMALL_BYTES => router.body_bytes_max(),
+                None => 0,
+            };
+            let bytes = expected.max(held) + decoder.element_bytes();
+            if bytes > 0 {
+                // Reading beyond the first frame lets the client send a whole window.
+                let waiting_bytes =
+                    if frames <= 1 && held <= first_window { first_window } else { held + stream_window };
+                let (need, started) = (Need { bytes, waiting_bytes, is_complete: found.is_some() }, Instant::now());
+                ticket = queue.cover(ticket, need, deadline).await.ok_or(EtcdError::TooManyRequests)?;
+                body.postpone(started.elapsed());
+            }
+            if found.is_none() {
+                decoder.expect(expected);
+            }
+            let frame = match bytes > SMALL_BYTES {
                 true => tokio::time::timeout(UPLOAD_PAUSE_MAX, body.frame()).await.map_err(|_| EtcdError::TimedOut)?,
                 false => body.frame().await,
             };
@@ -116,19 +162,6 @@ impl Exchange<'_> {
                 if found.replace(message).is_some() {
                     return Err(not_one().into());
                 }
-            }
-            // A compressed message is larger than its body.
-            let held = received.max(found.as_ref().map_or(0, Bytes::len));
-            let expected = match decoder.announced_bytes().or(length) {
-                Some(bytes) => bytes.min(router.body_bytes_max()),
-                None if found.is_none() && received > SMALL_BYTES => router.body_bytes_max(),
-                None => 0,
-            };
-            let bytes = expected.max(held) + decoder.element_bytes();
-            is_large = bytes > SMALL_BYTES;
-            ticket = queue.cover(ticket, bytes, held, deadline).await.ok_or(EtcdError::TooManyRequests)?;
-            if found.is_none() {
-                decoder.expect(expected);
             }
         }
         decoder.finish()?;
@@ -163,5 +196,19 @@ impl Exchange<'_> {
                 budget.count_rejection();
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_waits_until_its_deadline_and_then_has_its_whole_time_to_execute() {
+        let started = Instant::now();
+        let all = [Some(300_000), Some(30_000), None].map(|given_ms| Deadlines::new(started, given_ms, 60_000));
+        let later = started + Duration::from_secs(20);
+        let seconds = |at: Instant| (at - started).as_millis().div_ceil(1_000);
+        assert_eq!(all.map(|it| [it.waiting, it.execution(later)].map(seconds)), [[300, 80], [30, 30], [60, 27]]);
     }
 }

@@ -160,9 +160,13 @@ fn with_timeout<T>(router: &Router, request: Request<T>, timeout_ms: fn(&mut T) 
 /// before the client gives up.
 pub(crate) fn fill_timeout(router: &Router, given: Option<u64>, timeout_ms: &mut u64) {
     if let Some(ms) = given.filter(|_| *timeout_ms == 0) {
-        let margin_ms = (ms / 10).min(RESPONSE_MARGIN_MS_MAX);
-        *timeout_ms = (ms - margin_ms).clamp(1, router.config.limits.timeout_ms_max);
+        *timeout_ms = without_margin(ms).min(router.config.limits.timeout_ms_max);
     }
+}
+
+/// Shortens a client's timeout by the time that the response needs to reach it.
+pub(crate) fn without_margin(ms: u64) -> u64 {
+    (ms - (ms / 10).min(RESPONSE_MARGIN_MS_MAX)).max(1)
 }
 
 /// Parses a `grpc-timeout` value (up to eight digits and a unit) into milliseconds.

@@ -13,6 +13,8 @@ const USEFUL_BYTES_MAX: usize = 4 << 30;
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
 /// Requests and responses up to this size never queue behind larger ones.
 pub(crate) const SMALL_BYTES: usize = 64 << 10;
+/// The number of large etcd requests that can wait for memory, unless their first windows would become too small.
+const WAITING_REQUESTS: usize = 2_500;
 
 fn size(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
@@ -30,6 +32,11 @@ pub(crate) struct Budgets {
     pub(crate) requests: usize,
     /// What has arrived of the etcd requests that wait for `requests`.
     pub(crate) waiting_requests: usize,
+    /// What an HTTP/2 client may send of an etcd request before there is memory for it. A larger request takes one
+    /// more round trip.
+    pub(crate) first_window: u32,
+    /// The flow-control window of such a request afterwards. h2 would replenish it by itself if a third had been read.
+    pub(crate) stream_window: u32,
     /// Unread responses that are not streamed. Short ones may exceed this by half.
     pub(crate) responses: usize,
     /// Unread watch messages.
@@ -54,9 +61,12 @@ impl Budgets {
         let (body, page) =
             (body_bytes_max(config), size(limits.value_bytes_max + etcd_key_bytes_max(limits)).max(PAGE_BYTES));
         let event = body.max(PAGE_BYTES);
+        let first_window = u32::try_from(own / 12 / WAITING_REQUESTS).unwrap_or(u32::MAX).clamp(8 << 10, 64 << 10);
         Budgets {
             requests: (own / 12).clamp(2 * body, 16 * body),
             waiting_requests: own / 12,
+            first_window,
+            stream_window: (4 * first_window).max(64 << 10),
             responses: (own / 8).clamp(2 * body, 32 * body),
             watches: (own / 8).clamp(6 * event, 24 * event),
             watch_feeds: (own / 32).min(16 << 20),

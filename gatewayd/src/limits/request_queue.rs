@@ -9,15 +9,24 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-/// The flow-control window of a stream on the etcd port, and thus the most that arrives of a request while it waits.
-pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 << 10;
-
 /// The requests that wait for a budget.
 pub(crate) struct RequestQueue {
     budget: Arc<ByteBudget>,
     waiting: Arc<ByteBudget>,
     /// The queues of small and of large requests. The first request of each holds the lock.
     lanes: [Mutex<()>; 2],
+    /// The queue of complete requests that need a little more memory to be decoded.
+    growing: Mutex<()>,
+}
+
+/// The memory that a request needs, as far as its body has shown that.
+#[derive(Clone, Copy)]
+pub(crate) struct Need {
+    pub(crate) bytes: usize,
+    /// The most that is in memory while the request waits.
+    pub(crate) waiting_bytes: usize,
+    /// Whether the whole message has arrived, so that `bytes` will not grow again.
+    pub(crate) is_complete: bool,
 }
 
 /// The memory of one request.
@@ -29,7 +38,8 @@ pub(crate) struct Ticket {
 
 impl RequestQueue {
     pub(crate) fn new(budget: Arc<ByteBudget>, waiting_bytes: usize) -> RequestQueue {
-        RequestQueue { budget, waiting: ByteBudget::new(waiting_bytes), lanes: Default::default() }
+        let (lanes, growing) = Default::default();
+        RequestQueue { budget, waiting: ByteBudget::new(waiting_bytes), lanes, growing }
     }
 
     /// Returns how much of the budget may be in use. An eighth is left to native requests, which cannot wait, and large
@@ -45,18 +55,11 @@ impl RequestQueue {
         admitted.or_else(|| Some(Ticket { capacity: self.waiting.reserve_request()?, bytes: None }))
     }
 
-    /// Makes a ticket cover `bytes`, of which `received` are in memory. Returns `None` if too many requests are
-    /// waiting, or at the deadline.
-    pub(crate) async fn cover(
-        &self,
-        ticket: Ticket,
-        bytes: usize,
-        received: usize,
-        deadline: Instant,
-    ) -> Option<Ticket> {
-        let is_large = bytes > SMALL_BYTES;
+    /// Makes a ticket cover a request's need. Returns `None` if too many requests are waiting, or at the deadline.
+    pub(crate) async fn cover(&self, ticket: Ticket, need: Need, deadline: Instant) -> Option<Ticket> {
+        let is_large = need.bytes > SMALL_BYTES;
         let max = self.share(is_large);
-        let (bytes, lane) = (bytes.min(max - OVERHEAD_BYTES), &self.lanes[usize::from(is_large)]);
+        let (bytes, lane) = (need.bytes.min(max - OVERHEAD_BYTES), &self.lanes[usize::from(is_large)]);
         let fits = match ticket.bytes {
             Some(0) => lane.try_lock().is_ok() && ticket.capacity.grow_within(bytes, max),
             Some(covered) => bytes <= covered || ticket.capacity.grow_within(bytes - covered, max),
@@ -65,8 +68,19 @@ impl RequestQueue {
         if fits {
             return Some(Ticket { bytes: ticket.bytes.max(Some(bytes)), ..ticket });
         }
+        let margin = self.budget.max() / 16;
+        if let Some(covered) = ticket.bytes.filter(|it| need.is_complete && *it > 0 && bytes - it <= margin) {
+            // ETCD-17: a transaction's operations are counted only now. It keeps its memory, because whole bodies would
+            // soon fill the queue. It cannot wait forever, because only complete requests may use the margin.
+            let turn = async {
+                let _first = self.growing.lock().await;
+                ticket.capacity.wait_to_grow(bytes - covered, self.share(false) + margin).await;
+            };
+            Box::pin(timeout_at(deadline, turn)).await.ok()?;
+            return Some(Ticket { bytes: Some(bytes), ..ticket });
+        }
         drop(ticket);
-        let buffered = bytes.min(received + STREAM_WINDOW_BYTES as usize);
+        let buffered = bytes.min(need.waiting_bytes).saturating_sub(OVERHEAD_BYTES);
         let _waiting = self.waiting.reserve_request().filter(|capacity| capacity.grow(buffered))?;
         let turn = async {
             let _first = lane.lock().await;
@@ -84,6 +98,28 @@ mod tests {
     use std::pin::pin;
     use std::time::Duration;
 
+    fn need(bytes: usize) -> Need {
+        Need { bytes, waiting_bytes: 64 << 10, is_complete: false }
+    }
+
+    fn after(seconds: u64) -> Instant {
+        Instant::now() + Duration::from_secs(seconds)
+    }
+
+    /// ETCD-17
+    #[tokio::test]
+    async fn transactions_that_fill_the_budget_are_decoded_in_turn_without_queueing_again() {
+        let queue = RequestQueue::new(ByteBudget::new(1_000_000), 0);
+        let admit = || queue.cover(queue.enter()?, need(100_000), after(60)).now_or_never()?;
+        let tickets: Vec<_> = std::iter::from_fn(admit).collect();
+        let decode = async |ticket| {
+            let ticket = queue.cover(ticket, Need { is_complete: true, ..need(160_000) }, after(60)).await;
+            tokio::task::yield_now().await;
+            ticket.is_some()
+        };
+        assert_eq!(futures::future::join_all(tickets.into_iter().map(decode)).await, [true; 7]);
+    }
+
     #[test]
     fn a_burst_leaves_room_for_native_requests() {
         let queue = RequestQueue::new(ByteBudget::new(1_000_000), 150_000);
@@ -94,7 +130,7 @@ mod tests {
     #[tokio::test]
     async fn large_requests_wait_in_order_while_small_ones_pass() {
         let queue = RequestQueue::new(ByteBudget::new(1_000_000), 150_000);
-        let request = |bytes, s| queue.cover(queue.enter().unwrap(), bytes, 0, Instant::now() + Duration::from_secs(s));
+        let request = |bytes, s| queue.cover(queue.enter().unwrap(), need(bytes), after(s));
         let first = request(600_000, 60).await.unwrap();
         assert!(request(600_000, 0).await.is_none());
         let (mut second, mut third) = (pin!(request(600_000, 60)), pin!(request(100_000, 60)));

@@ -1,7 +1,9 @@
-//! Serves REST over HTTP/2 with the h2 library. hyper, which serves everything else, cannot send `100 Continue` over
-//! HTTP/2.
+//! Serves HTTP/2 on the REST and etcd ports with the h2 library. hyper, which serves everything else, cannot send
+//! `100 Continue` over HTTP/2, and hides the stream ids that [`super::first_window`] needs.
 
 use super::client_stream::ClientStream;
+use super::coalescing::Coalescing;
+use super::first_window::WithheldWindow;
 use super::middleware::{Gate, ReceivedBody};
 use super::{LATE_FRAMES_MAX, PENDING_RESETS_MAX, PING_INTERVAL, ServeResult};
 use crate::limits::STREAMS_MAX;
@@ -12,6 +14,7 @@ use bytes::Bytes;
 use futures::future::{FusedFuture, FutureExt};
 use h2::server::SendResponse;
 use h2::{Ping, PingPong, Reason, RecvStream, SendStream};
+use http::response::Parts;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, SizeHint};
@@ -26,8 +29,14 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 
-/// The flow control window for request bodies, both per stream and per connection.
+/// The flow control window for request bodies on the REST port, both per stream and per connection.
 const WINDOW_BYTES: u32 = 1 << 20;
+/// The maximum number of streams per connection on the etcd port. A client may open one for each watch, and its other
+/// calls block while it is at the limit.
+const ETCD_STREAMS_MAX: u32 = 1 << 15;
+/// The flow-control window of a connection on the etcd port. h2 closes a connection that has more than one unread small
+/// frame per 512 bytes of this window, and clients send a frame for each new watch and each lease renewal.
+const ETCD_WINDOW_BYTES: u32 = 16 << 20;
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 /// The time limit for the response to a ping, which may be queued behind a slow upload.
 const PONG_LIMIT: Duration = Duration::from_secs(60);
@@ -37,21 +46,31 @@ const DISCARD_LIMIT: Duration = Duration::from_millis(500);
 const DISCARD_BYTES_MAX: usize = 4 << 20;
 
 /// Serves a connection until it ends. After `closing` is notified, the client may start no more requests.
+/// `etcd_socket` is the socket below `stream` if that belongs to the etcd port.
 pub(super) async fn serve(
     stream: ClientStream<Socket>,
+    etcd_socket: Option<Coalescing>,
     gate: Gate,
     watchdog: &Watchdog,
     closing: &Notify,
 ) -> ServeResult {
-    let mut connection = h2::server::Builder::new()
+    let (mut builder, budgets) = (h2::server::Builder::new(), *gate.budgets());
+    builder
         .initial_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_concurrent_streams(STREAMS_MAX)
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
-        .max_local_error_reset_streams(Some(LATE_FRAMES_MAX))
-        .handshake(stream)
-        .await?;
+        .max_local_error_reset_streams(Some(LATE_FRAMES_MAX));
+    if etcd_socket.is_some() {
+        builder
+            .initial_window_size(budgets.stream_window)
+            // Requests that wait for memory must not use up the window of those that have it.
+            .initial_connection_window_size(ETCD_WINDOW_BYTES + u32::try_from(budgets.waiting_requests)?)
+            .max_concurrent_streams(ETCD_STREAMS_MAX)
+            .max_pending_accept_reset_streams(ETCD_STREAMS_MAX as usize);
+    }
+    let mut connection = builder.handshake(stream).await?;
     let mut hangs = pin!(until_client_hangs(connection.ping_pong().expect("the ping handle is taken only once")));
     let executor = watchdog.stream_executor();
     loop {
@@ -60,9 +79,18 @@ pub(super) async fn serve(
             () = closing.notified() => connection.graceful_shutdown(),
             accepted = connection.accept() => {
                 let Some((request, sender)) = accepted.transpose()? else { return Ok(()) };
-                let (body_wanted, is_head) = (Arc::new(Notify::new()), request.method() == Method::HEAD);
-                let (request, unread) = RequestBody::wrap(request, &body_wanted);
-                executor.execute(respond(gate.call(request), sender, body_wanted, unread, is_head));
+                let is_head = request.method() == Method::HEAD;
+                let mut request = RequestBody::wrap(request);
+                if let Some(socket) = &etcd_socket {
+                    let (id, withheld) = (sender.stream_id().as_u32(), budgets.stream_window - budgets.first_window);
+                    request.body_mut().window = Some(WithheldWindow::new(socket.clone(), id, withheld));
+                    executor.execute(respond_etcd(gate.call(request), sender, is_head));
+                } else {
+                    let (body_wanted, (pass_unread, unread)) = (Arc::new(Notify::new()), oneshot::channel());
+                    request.body_mut().wanted = expects_continue(request.headers()).then(|| body_wanted.clone());
+                    request.body_mut().pass_unread = Some(pass_unread);
+                    executor.execute(respond(gate.call(request), sender, body_wanted, unread, is_head));
+                }
             }
             () = &mut hangs => return Err("the client does not respond to pings".into()),
         }
@@ -78,7 +106,7 @@ async fn until_client_hangs(mut pings: PingPong) {
     }
 }
 
-/// Sends the response to one request, preceded by `100 Continue` if `body_wanted` is notified first.
+/// Sends the response to a REST request, preceded by `100 Continue` if `body_wanted` is notified first.
 async fn respond(
     response: impl Future<Output = Result<Response<ResponseBody>, Infallible>>,
     mut sender: SendResponse<Bytes>,
@@ -107,6 +135,24 @@ async fn respond(
         let _ = timeout(DISCARD_LIMIT, discarded).await;
     }
     head.headers.insert(header::DATE, httpdate::fmt_http_date(SystemTime::now()).try_into()?);
+    send(head, body, sender, is_head).await
+}
+
+/// Sends the response to a request on the etcd port. Its body may continue after the response has started.
+async fn respond_etcd(
+    response: impl Future<Output = Result<Response<ResponseBody>, Infallible>>,
+    mut sender: SendResponse<Bytes>,
+    is_head: bool,
+) -> ServeResult {
+    let (head, body) = tokio::select! {
+        biased;
+        Ok(response) = response => response.into_parts(),
+        _ = poll_fn(|context| sender.poll_reset(context)) => return Ok(()),
+    };
+    send(head, body, sender, is_head).await
+}
+
+async fn send(mut head: Parts, body: ResponseBody, mut sender: SendResponse<Bytes>, is_head: bool) -> ServeResult {
     let is_empty = is_head || body.is_end_stream();
     if let Some(bytes) = body.size_hint().exact().filter(|_| !is_empty) {
         head.headers.entry(header::CONTENT_LENGTH).or_insert(bytes.into());
@@ -136,8 +182,13 @@ async fn send_body(mut body: ResponseBody, mut stream: SendStream<Bytes>) -> Ser
             frame = body.frame() => frame,
         };
         let data = match frame.transpose().inspect_err(|_| stream.send_reset(Reason::INTERNAL_ERROR))? {
-            // REST has no trailers.
-            Some(frame) => frame.into_data().unwrap_or_default(),
+            Some(frame) => match frame.into_data() {
+                Ok(data) => data,
+                Err(trailers) => {
+                    stream.reserve_capacity(0);
+                    return Ok(stream.send_trailers(trailers.into_trailers().unwrap_or_default())?);
+                }
+            },
             None => return Ok(stream.send_data(Bytes::new(), true)?),
         };
         stream.reserve_capacity(data.len().min(1));
@@ -153,8 +204,11 @@ async fn send_body(mut body: ResponseBody, mut stream: SendStream<Bytes>) -> Ser
 }
 
 struct RequestBody {
-    /// The stream, and where to pass it if it is dropped before its end. Only `drop` takes them.
-    open: Option<(RecvStream, oneshot::Sender<RecvStream>)>,
+    /// The stream. Only `drop` takes it.
+    open: Option<RecvStream>,
+    /// Receives the stream if it is dropped before its end.
+    pass_unread: Option<oneshot::Sender<RecvStream>>,
+    window: Option<WithheldWindow>,
     /// The number of bytes remaining according to `content-length`.
     left_bytes: Option<u64>,
     /// Notified on the first read if the client waits for `100 Continue`, so that a request can be rejected before its
@@ -163,18 +217,22 @@ struct RequestBody {
 }
 
 impl RequestBody {
-    fn wrap(request: Request<RecvStream>, wanted: &Arc<Notify>) -> (Request<Self>, oneshot::Receiver<RecvStream>) {
+    fn wrap(request: Request<RecvStream>) -> Request<Self> {
         let left_bytes = request.headers().get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
-        let wanted = expects_continue(request.headers()).then(|| wanted.clone());
-        let (sender, unread) = oneshot::channel();
-        (request.map(|stream| RequestBody { open: Some((stream, sender)), left_bytes, wanted }), unread)
+        request.map(|stream| RequestBody {
+            open: Some(stream),
+            pass_unread: None,
+            window: None,
+            left_bytes,
+            wanted: None,
+        })
     }
 }
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
         // A client that still waits for `100 Continue` sends nothing more.
-        if let Some((stream, sender)) = self.open.take()
+        if let Some((stream, sender)) = self.open.take().zip(self.pass_unread.take())
             && !stream.is_end_stream()
             && self.wanted.is_none()
         {
@@ -196,8 +254,14 @@ impl Body for RequestBody {
         if let Some(wanted) = self.wanted.take() {
             wanted.notify_one();
         }
-        let Some((stream, _)) = &mut self.open else { return Poll::Ready(None) };
-        let Some(data) = ready!(stream.poll_data(context)).transpose()? else {
+        let RequestBody { open: Some(stream), window, .. } = &mut *self else { return Poll::Ready(None) };
+        let data = stream.poll_data(context);
+        match window {
+            Some(window) if data.is_ready() => window.on_data(),
+            Some(window) => window.on_wait(),
+            None => {}
+        }
+        let Some(data) = ready!(data).transpose()? else {
             return stream.poll_trailers(context).map_ok(|it| it.map(Frame::trailers)).map(Result::transpose);
         };
         stream.flow_control().release_capacity(data.len())?;
@@ -206,7 +270,7 @@ impl Body for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.open.as_ref().is_none_or(|(stream, _)| stream.is_end_stream())
+        self.open.as_ref().is_none_or(RecvStream::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -4,6 +4,7 @@ pub(crate) mod admin_socket;
 pub mod authority;
 pub mod client_stream;
 mod coalescing;
+mod first_window;
 mod http2;
 pub mod middleware;
 mod peer;
@@ -12,7 +13,6 @@ use crate::auth::{Client, Transport};
 use crate::grpc::fast_path::ClientSocket;
 use crate::limits::STREAMS_MAX;
 use crate::limits::pauses::{self, AcceptQueue};
-use crate::limits::request_queue::STREAM_WINDOW_BYTES;
 use crate::limits::responses::Watchdog;
 use crate::peer::Peers;
 use crate::peer::frame::MAGIC;
@@ -20,6 +20,7 @@ use crate::router::Router;
 use crate::service::kv::KvService;
 use crate::tls::{HANDSHAKE, Renewals, Socket};
 use client_stream::ClientStream;
+use coalescing::Coalescing;
 use futures::FutureExt;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -53,12 +54,9 @@ const PENDING_RESETS_MAX: usize = 1_000;
 /// The maximum number of frames for closed streams over a connection's lifetime. Each upload rejected under overload
 /// may cause a few.
 const LATE_FRAMES_MAX: usize = 1 << 20;
-/// The maximum number of streams per connection on the etcd port. A client may open one for each watch, and its other
-/// calls block while it is at the limit.
-const ETCD_STREAMS_MAX: u32 = 1 << 15;
-/// The flow-control window of a connection on the etcd port. h2 closes a connection that has more than one unread small
-/// frame per 512 bytes of this window, and clients send a frame for each new watch and each lease renewal.
-const ETCD_WINDOW_BYTES: u32 = 16 << 20;
+/// The size of an HTTP/1 connection's buffers on the etcd port. It limits what arrives of a request that waits for
+/// memory, and also the size of the headers.
+const ETCD_BUFFER_BYTES: usize = 32 << 10;
 /// The HTTP/2 ping interval. Pings detect a client that hangs while its kernel still responds.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 /// The idle time before the first TCP keepalive probe.
@@ -177,6 +175,14 @@ pub async fn serve(context: ServerContext, listener: TcpListener, gate: Gate) {
     }
 }
 
+/// The protocol of a client's connection.
+enum Protocol {
+    Http1,
+    Http2,
+    /// HTTP/2 on the etcd port, with the socket that carries it.
+    Etcd(Coalescing),
+}
+
 type ServeResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 /// Identifies the client and reads enough bytes to detect the protocol. Returns `None` if the connection closes first,
@@ -224,10 +230,11 @@ pub(crate) async fn serve_admin(context: ServerContext, mut stream: Socket, [res
     let watchdog = Watchdog::new(Duration::from_millis(context.router.config.limits.timeout_ms_max));
     let renewals = context.peers.tls.renewals();
     if first == PREFACE {
-        return serve_http(&context, ClientStream::http2(first, stream, true), grpc, renewals, &watchdog, true).await;
+        let stream = ClientStream::http2(first, stream, true);
+        return serve_http(&context, stream, grpc, renewals, &watchdog, Protocol::Http2).await;
     }
     let stream = ClientStream::http1(first, stream, rest.requests());
-    serve_http(&context, stream, rest, renewals, &watchdog, false).await
+    serve_http(&context, stream, rest, renewals, &watchdog, Protocol::Http1).await
 }
 
 async fn serve_connection(context: ServerContext, stream: TcpStream, gate: Gate, slots: Arc<Semaphore>) -> ServeResult {
@@ -261,20 +268,21 @@ async fn serve_connection(context: ServerContext, stream: TcpStream, gate: Gate,
     let watchdog = Watchdog::new(limit);
     if first != PREFACE {
         let stream = ClientStream::http1(first, stream, gate.requests());
-        return serve_http(&context, stream, gate, renewals, &watchdog, false).await;
+        return serve_http(&context, stream, gate, renewals, &watchdog, Protocol::Http1).await;
     }
     if port == Port::Etcd {
         if *context.blocked.borrow() {
             return Ok(());
         }
-        let socket = coalescing::Coalescing::new(stream);
+        let socket = Coalescing::new(stream, Some(gate.budgets().first_window));
         let stream = ClientStream::http2(first, Box::new(socket.clone()) as Socket, true);
-        return socket.drive(Box::pin(serve_http(&context, stream, gate, renewals, &watchdog, true))).await?;
+        let protocol = Protocol::Etcd(socket.clone());
+        return socket.drive(Box::pin(serve_http(&context, stream, gate, renewals, &watchdog, protocol))).await?;
     }
     // If required TLS is missing, bypass the fast path so that the middleware rejects everything except health checks.
     if port == Port::Rest || gate.lacks_tls() {
         let stream = ClientStream::http2(first, stream, port == Port::Grpc);
-        return serve_http(&context, stream, gate, renewals, &watchdog, true).await;
+        return serve_http(&context, stream, gate, renewals, &watchdog, Protocol::Http2).await;
     }
     let (near, far) = tokio::io::duplex(PIPE_BYTES);
     let socket = ClientSocket::new(context.kv.clone(), gate.client().clone(), stream, near, watchdog.responses());
@@ -282,7 +290,7 @@ async fn serve_connection(context: ServerContext, stream: TcpStream, gate: Gate,
     let mut serving = JoinSet::new();
     serving.spawn(pauses::serve(gate.connected_at(), socket.run()));
     let stream = ClientStream::http2(first, Box::new(far) as Socket, true);
-    let served = serve_http(&context, stream, gate, renewals, &watchdog, true).await;
+    let served = serve_http(&context, stream, gate, renewals, &watchdog, Protocol::Http2).await;
     if served.is_err() {
         // Allow time to tell the client why the connection is closing and which calls were executed.
         let _ = timeout(IDLE_LIMIT, serving.join_next()).await;
@@ -295,7 +303,7 @@ async fn serve_connection(context: ServerContext, stream: TcpStream, gate: Gate,
     }
 }
 
-/// Serves HTTP/1 or gRPC until the connection ends. After `closing` is notified, the client may start no more requests.
+/// Serves HTTP/1 or native gRPC until the connection ends. After `closing` is notified, the client may start no more requests.
 async fn serve_with_hyper(
     stream: ClientStream<Socket>,
     gate: Gate,
@@ -312,15 +320,7 @@ async fn serve_with_hyper(
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .max_local_error_reset_streams(LATE_FRAMES_MAX);
     if gate.port() == Port::Etcd {
-        // Requests that wait for memory must not use up the window of those that have it.
-        let waiting_bytes = u32::try_from(gate.budgets().waiting_requests)?;
-        builder
-            .http2()
-            .max_concurrent_streams(ETCD_STREAMS_MAX)
-            .max_pending_accept_reset_streams(ETCD_STREAMS_MAX as usize)
-            .initial_connection_window_size(ETCD_WINDOW_BYTES + waiting_bytes)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .auto_date_header(false);
+        builder.http1().max_buf_size(ETCD_BUFFER_BYTES);
     }
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), gate));
     tokio::select! {
@@ -338,7 +338,7 @@ async fn serve_http(
     gate: Gate,
     renewals: Renewals,
     watchdog: &Watchdog,
-    is_http2: bool,
+    protocol: Protocol,
 ) -> ServeResult {
     let client = gate.client().clone();
     let certificate = client.certificate.as_ref();
@@ -346,11 +346,13 @@ async fn serve_http(
     let mut stop = context.stop.clone();
     let mut shutdown = context.router.shutdown.watch();
     shutdown.mark_unchanged();
-    let is_etcd_grpc = is_http2 && gate.port() == Port::Etcd;
+    let is_http2 = !matches!(protocol, Protocol::Http1);
+    let etcd_socket = if let Protocol::Etcd(socket) = protocol { Some(socket) } else { None };
+    let is_etcd_grpc = etcd_socket.is_some();
     let blocked = async || drop(context.blocked.clone().wait_for(|is_blocked| *is_blocked).await);
     let closing = Notify::new();
-    let mut serving = pin!(if is_http2 && gate.port() == Port::Rest {
-        Box::pin(http2::serve(stream, gate, watchdog, &closing)).left_future()
+    let mut serving = pin!(if is_http2 && gate.port() != Port::Grpc {
+        Box::pin(http2::serve(stream, etcd_socket, gate, watchdog, &closing)).left_future()
     } else {
         serve_with_hyper(stream, gate, watchdog, &closing).right_future()
     });

@@ -18,6 +18,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep_until};
 
@@ -58,14 +59,8 @@ impl ByteBudget {
     /// Waits until a request of `bytes` fits without the total exceeding `max`.
     pub(crate) async fn wait_for_request(self: &Arc<Self>, bytes: usize, max: usize) -> Arc<RequestCapacity> {
         let capacity = RequestCapacity { budget: self.clone(), bytes: AtomicUsize::new(0) };
-        loop {
-            let released = self.released.notified();
-            self.is_awaited.store(true, Ordering::SeqCst);
-            if capacity.grow_within(OVERHEAD_BYTES + bytes, max) {
-                return Arc::new(capacity);
-            }
-            released.await;
-        }
+        capacity.wait_to_grow(OVERHEAD_BYTES + bytes, max).await;
+        Arc::new(capacity)
     }
 
     /// Reserves `bytes` of capacity. Returns `false` if the total would exceed `max`.
@@ -124,6 +119,18 @@ impl RequestCapacity {
         }
         is_reserved
     }
+
+    /// Waits until `bytes` of additional capacity fit without the total exceeding `max`, and reserves them.
+    pub(crate) async fn wait_to_grow(&self, bytes: usize, max: usize) {
+        loop {
+            let released = self.budget.released.notified();
+            self.budget.is_awaited.store(true, Ordering::SeqCst);
+            if self.grow_within(bytes, max) {
+                return;
+            }
+            released.await;
+        }
+    }
 }
 
 impl Drop for RequestCapacity {
@@ -170,6 +177,11 @@ impl<B: Body> Metered<B> {
         request.map(|body| Metered { body, capacity, until, timer: None, has_end_flag })
     }
 
+    /// Extends the deadline by a time during which the node has not read the body.
+    pub(crate) fn postpone(&mut self, delay: Duration) {
+        self.until += delay;
+    }
+
     /// Returns whether a body that has ended is complete: all content-length bytes have arrived and, over HTTP/2, so
     /// has END_STREAM. hyper itself waits for the terminator of a chunked HTTP/1.1 body.
     fn is_complete(&self) -> bool {
@@ -191,6 +203,9 @@ where
         let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
             let until = self.until;
             let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(until)));
+            if timer.deadline() != until {
+                timer.as_mut().reset(until);
+            }
             return timer.as_mut().poll(context).map(|()| Some(Err(timed_out().to_status())));
         };
         Poll::Ready(match frame {

@@ -69,6 +69,8 @@ pub enum Gauge {
     PutReserveBytes,
     /// The free space in bytes below which deletes must wait for the cleanup of earlier deletes. Set by storaged.
     DeleteReserveBytes,
+    /// The highest revision in a response of the etcd API. gatewayd sets this and resumes from it after a restart.
+    EtcdRevision,
 }
 
 /// Identifies a small record on a status page.

@@ -2,6 +2,7 @@
 //!
 //! The leader responds to a forwarded request before this node's replica has applied it, and a restarted storaged
 //! returns to an older state. Serializable reads therefore require a log index that covers the reported revisions.
+//! The highest of them is also on gatewayd's status page, which outlives the process.
 
 use super::{EtcdError, EtcdService};
 use crate::failpoint::{Failpoint, failpoint};
@@ -9,7 +10,9 @@ use crate::router::ReadFrom;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::etcd::{PageQuery, Span};
+use mareedb_ipc::{Gauge, StatusPageWriter};
 use parking_lot::Mutex;
+use std::sync::OnceLock;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -17,13 +20,16 @@ use tokio::time::Instant;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What this node has told its clients.
-pub(super) struct Reported(Mutex<State>);
+pub(super) struct Reported {
+    state: Mutex<State>,
+    status_page: OnceLock<StatusPageWriter>,
+}
 
 #[derive(Clone, Copy, Default)]
 struct State {
     /// The highest revision in a response.
     revision: Revision,
-    /// The number of events that `revision` does not show: compactions, and the responses of the previous process.
+    /// The number of events that `revision` does not show: compactions, and those of the previous process.
     events: u64,
     /// A log index, and the revision and the number of events that it is known to cover.
     index: u64,
@@ -33,24 +39,29 @@ struct State {
 
 impl Reported {
     pub(super) fn new() -> Reported {
-        Reported(Mutex::new(State { events: 1, ..State::default() }))
+        Reported { state: Mutex::new(State { events: 1, ..State::default() }), status_page: OnceLock::new() }
     }
 
     pub(super) fn revision(&self) -> Revision {
-        self.0.lock().revision
+        self.state.lock().revision
     }
 
     pub(super) fn add(&self, revision: Revision) {
-        let mut state = self.0.lock();
-        state.revision = state.revision.max(revision);
+        let mut state = self.state.lock();
+        if revision > state.revision {
+            state.revision = revision;
+            if let Some(status_page) = self.status_page.get() {
+                status_page.set(Gauge::EtcdRevision, revision.0);
+            }
+        }
     }
 
     pub(super) fn add_compaction(&self) {
-        self.0.lock().events += 1;
+        self.state.lock().events += 1;
     }
 
     fn cover(&self, index: u64, revision: Revision, events: u64) -> ReadFrom {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.index = state.index.max(index);
         state.covered_revision = state.covered_revision.max(revision);
         state.covered_events = state.covered_events.max(events);
@@ -59,10 +70,16 @@ impl Reported {
 }
 
 impl EtcdService {
+    /// Adopts the highest revision that previous processes have reported, and records later ones for the next process.
+    pub(crate) fn share_revisions(&self, status_page: StatusPageWriter) {
+        self.reported.add(Revision(status_page.reader().get(Gauge::EtcdRevision)));
+        self.reported.status_page.get_or_init(|| status_page);
+    }
+
     /// Returns the state that a serializable read must reflect. It needs a leader only if the local replica lacks a
-    /// revision that this process has reported.
+    /// revision that this node has reported.
     pub(super) async fn serializable_from(&self, deadline: Instant) -> Result<ReadFrom, EtcdError> {
-        let known = *self.reported.0.lock();
+        let known = *self.reported.state.lock();
         let span = Span::new(Bytes::new(), Bytes::new());
         let query = PageQuery { span, revision: None, limit: 0, keys_only: true, counts: false };
         // Boxed, so that it does not enlarge the future of every read.
@@ -109,7 +126,7 @@ mod tests {
     use mareedb_ipc::wire::view::GroupView;
 
     /// Returns the index for a read after `prepare`. The replica has revision 5 at index 0, and the leader 9 at index 1.
-    async fn index_after(is_restarted: bool, prepare: fn(&EtcdService)) -> ReadFrom {
+    async fn index_after(is_restarted: bool, prepare: impl Fn(&EtcdService)) -> ReadFrom {
         let (mut node, mut view) = (TestNode::new(Config::default()), view(1, 1));
         view.groups.push(GroupView { id: ETCD_GROUP, ..view.groups[1].clone() });
         node.consensus_sends(&FromConsensus::View(Box::new(view)));
@@ -132,5 +149,18 @@ mod tests {
         assert_eq!(index_after(true, |_| {}).await, leader);
         PLANTED.set(Some(Failpoint::ResponsesForgotten));
         assert_eq!(index_after(false, |etcd| _ = etcd.header(Revision(6))).await, local);
+    }
+
+    #[tokio::test]
+    async fn etcd_14_a_restarted_gateway_knows_the_responses_of_its_predecessor() {
+        let status_page = mareedb_ipc::testing::NodeInProcess::small("{}").memory().status_page();
+        // As on a node without a leader, the restart itself is no reason to ask one.
+        let start = |etcd: &EtcdService| etcd.share_revisions(status_page.clone());
+        for (revision, expected) in [(5, 0), (6, 1)] {
+            let predecessor = TestNode::new(Config::default());
+            start(&predecessor.services.etcd);
+            predecessor.services.etcd.header(Revision(revision));
+            assert_eq!(index_after(false, &start).await, ReadFrom::Index(expected));
+        }
     }
 }

@@ -7,7 +7,7 @@ use super::{Appender, WireError, decode, encode_into};
 use bytes::Bytes;
 use postcard::ser_flavors::Flavor;
 use serde::de::{DeserializeOwned, Error, Visitor};
-use serde::{Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::cell::RefCell;
 use std::fmt;
 
@@ -19,6 +19,8 @@ thread_local! {
     static RECORD: RefCell<Option<Bytes>> = const { RefCell::new(None) };
     /// The next large field to be encoded. The outer `Option` is `None` unless an encoder is collecting large fields.
     static FIELD: RefCell<Option<Option<Bytes>>> = const { RefCell::new(None) };
+    /// Replaces [`LARGE_BYTES`] while [`deserialize_together`] runs.
+    static SHARED_FROM: RefCell<Option<usize>> = const { RefCell::new(None) };
 }
 
 /// A guard that sets a thread-local variable and restores its previous value on drop.
@@ -210,6 +212,16 @@ pub fn serialize<S: Serializer>(field: &Bytes, serializer: S) -> Result<S::Ok, S
     serializer.serialize_bytes(field)
 }
 
+/// Decodes a list whose elements make up most of their record and are dropped at about the same time. Even their small
+/// fields share the record's buffer.
+///
+/// # Errors
+/// Propagates errors from the deserializer.
+pub fn deserialize_together<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<T, D::Error> {
+    let _shared = Scope::set(&SHARED_FROM, 1);
+    T::deserialize(deserializer)
+}
+
 /// Decodes a field.
 ///
 /// # Errors
@@ -224,7 +236,7 @@ pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, 
         }
 
         fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Bytes, E> {
-            if bytes.len() < LARGE_BYTES {
+            if bytes.len() < SHARED_FROM.with_borrow(|bytes| bytes.unwrap_or(LARGE_BYTES)) {
                 return Ok(Bytes::copy_from_slice(bytes));
             }
             let part = RECORD.with_borrow(|record| {
@@ -247,7 +259,6 @@ pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, 
 mod tests {
     use super::*;
     use crate::wire::encode;
-    use serde::Deserialize;
 
     #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
     struct Message {
@@ -299,6 +310,17 @@ mod tests {
             assert_eq!(concatenated(&composed), expected);
             assert_eq!(composed.len(), expected.len());
         }
+    }
+
+    #[test]
+    fn small_fields_share_the_record_buffer_only_within_a_list_that_asks_for_it() {
+        #[derive(Deserialize)]
+        struct Page(#[serde(deserialize_with = "deserialize_together")] Vec<Message>, Message);
+        let small = message(10, LARGE_BYTES, 0);
+        let record = Bytes::from(encode(&(vec![&small], &small)));
+        let Page(list, other) = decode_record(&record).unwrap();
+        assert_eq!([&list[0], &other], [&small; 2]);
+        assert_eq!([&list[0], &other].map(|it| record.as_ptr_range().contains(&it.first.as_ptr())), [true, false]);
     }
 
     #[test]

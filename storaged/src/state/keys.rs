@@ -60,13 +60,21 @@ fn escaped(key: &[u8]) -> Vec<u8> {
     // Reserve capacity for the terminator and two revisions.
     let mut out = Vec::with_capacity(1 + key.len() + 2 + 16);
     out.push(b'h');
+    append_escaped(key, &mut out);
+    out
+}
+
+fn append_escaped(key: &[u8], out: &mut Vec<u8>) {
+    // This search is much faster than splitting, and few keys have a zero byte.
+    if !key.contains(&0) {
+        return out.extend_from_slice(key);
+    }
     for (at, part) in key.split(|byte| *byte == 0).enumerate() {
         if at > 0 {
             out.extend_from_slice(&[0, 0xff]);
         }
         out.extend_from_slice(part);
     }
-    out
 }
 
 /// Returns the prefix of a user key's history, in which the newest version sorts first.
@@ -137,6 +145,17 @@ impl HistorySpace {
     pub(super) fn key(self, mut history: Vec<u8>) -> Vec<u8> {
         history[0] = self as u8;
         history
+    }
+
+    /// Overwrites `bounds` with the first and the last possible key of the versions up to `revision`.
+    pub(super) fn set_bounds(self, key: &[u8], revision: Revision, [first, last]: &mut [Vec<u8>; 2]) {
+        first.clear();
+        first.push(self as u8);
+        append_escaped(key, first);
+        first.extend_from_slice(&[0, 1]);
+        last.clone_from(first);
+        first.extend_from_slice(&(!revision.0).to_be_bytes());
+        last.extend_from_slice(&u64::MAX.to_be_bytes());
     }
 
     /// Decodes a history key, or returns `None` if it is not a valid key of this keyspace.
@@ -324,6 +343,9 @@ mod tests {
                     prop_assert!(b >= a || hb < history_from(&a));
                 }
             }
+            let mut bounds = [b.clone(), b];
+            HistorySpace::Recent.set_bounds(&a, Revision(x), &mut bounds);
+            prop_assert_eq!(bounds, [x, 0].map(|revision| history(&a, Revision(revision))));
             prop_assert!(superseded_at(&superseded(&a, Revision(x), Revision(end))).is_some());
         }
 

@@ -261,7 +261,8 @@ impl Change {
 /// A page of consecutive changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangesPage {
-    /// The changes, ordered by revision and then by key.
+    /// The changes, ordered by revision. Within a revision, native changes are in key order.
+    #[serde(deserialize_with = "crate::wire::large::deserialize_together")]
     pub changes: Vec<Change>,
     /// The position up to which all matching changes have been returned. If it is inside a revision, another change of
     /// that revision follows.

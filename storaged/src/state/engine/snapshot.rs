@@ -119,31 +119,71 @@ impl Snapshot {
         self.scan(Bound::Included(from), to, Direction::Backward)
     }
 
-    /// Searches one run at a time, oldest first, for pairs from `first` to `last` that were written by batch `since` or
-    /// later. Each run yields its leading pairs of that kind. Newer runs are not consulted, so this suits only pairs
-    /// that never change.
-    pub(crate) fn search_since<'a>(
+    /// Returns the runs that may have pairs from `first` to `last` that were written by batch `since` or later, oldest
+    /// first.
+    pub(crate) fn runs_since<'a>(
         &'a self,
         first: &'a [u8],
         last: &'a [u8],
         since: u64,
-    ) -> impl Iterator<Item = impl Iterator<Item = Result<Pair, StoreError>>> {
-        let runs = self.sources().rev().filter_map(move |source| {
-            let from = || Bound::Included(first.into());
-            match source {
-                Source::Memory(memtable) => Some(memtable.scan(from(), Direction::Forward, self.seqno)),
+    ) -> impl Iterator<Item = RecentRun<'a>> {
+        self.sources().rev().filter_map(move |source| {
+            let part = match source {
+                Source::Memory(memtable) => Part::Memory(memtable, self.seqno),
                 Source::Tables(run) => {
-                    let is_recent = |tables: &[Table]| tables.iter().any(|table| table.get_highest_seqno() >= since);
+                    let is_recent = |tables: &&[Table]| tables.iter().any(|table| table.get_highest_seqno() >= since);
                     // For a short run, this is cheaper than comparing keys.
-                    let tables = (run.0.len() > FAMILIES || is_recent(&run.0)).then(|| run.between(first, last))?;
-                    is_recent(tables).then(|| scan_tables(tables, from(), Direction::Forward))
+                    let may_match = run.0.len() > FAMILIES || is_recent(&&run.0[..]);
+                    Part::Tables(may_match.then(|| run.between(first, last)).filter(is_recent)?)
+                }
+            };
+            Some(RecentRun { part, first, last, since })
+        })
+    }
+}
+
+enum Part<'a> {
+    /// A memtable, and the first batch that must not be seen.
+    Memory(&'a Memtable, u64),
+    Tables(&'a [Table]),
+}
+
+/// A result of [`Snapshot::runs_since`]. Nothing is read until it is visited.
+pub(crate) struct RecentRun<'a> {
+    part: Part<'a>,
+    first: &'a [u8],
+    last: &'a [u8],
+    since: u64,
+}
+
+impl RecentRun<'_> {
+    /// Visits the keys and values of the leading pairs that match the search, until `visit` returns `false`. Newer runs
+    /// are not consulted, so this suits only pairs that never change.
+    pub(crate) fn visit(&self, mut visit: impl FnMut(&[u8], Bytes) -> bool) -> Result<(), StoreError> {
+        let mut continues = |InternalValue { key, value }| {
+            let is_match = *key.user_key <= *self.last && key.seqno >= self.since && !key.is_tombstone();
+            is_match && visit(&key.user_key, Bytes::from_owner(value))
+        };
+        // Returns whether the entries have ended before the search.
+        let mut visit_all = |entries: &mut dyn Iterator<Item = Result<InternalValue, StoreError>>| {
+            for entry in entries {
+                if !continues(entry?) {
+                    return Ok::<_, StoreError>(false);
                 }
             }
-        });
-        let is_match =
-            move |it: &InternalValue| *it.key.user_key <= *last && it.key.seqno >= since && !it.key.is_tombstone();
-        runs.map(move |run| {
-            run.take_while(move |entry| entry.as_ref().map_or(true, is_match)).map(|entry| entry.map(pair))
-        })
+            Ok(true)
+        };
+        let from = || Bound::Included(self.first.into());
+        match self.part {
+            Part::Memory(memtable, seqno) => _ = visit_all(&mut memtable.scan(from(), Direction::Forward, seqno))?,
+            Part::Tables(tables) => {
+                for table in tables {
+                    if !visit_all(&mut table.seek(from(), Direction::Forward))? {
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 }

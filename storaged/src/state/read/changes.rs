@@ -5,7 +5,7 @@
 //! replicas, so the digest excludes these pairs. Compaction drops them together with the versions of the same age
 //! ([`crate::state::engine::compaction_horizon`]).
 
-use super::events::EventReader;
+use super::events::{Carried, EventReader};
 use super::query::{self, View};
 use super::stored::Stored;
 use crate::state::error::StoreError;
@@ -29,9 +29,15 @@ const SCAN_CHANGES_MAX: usize = if cfg!(test) { 7 } else { 2_000 };
 /// The number of positions within large revisions that a replica remembers.
 const BOOKMARKS_MAX: usize = 64;
 
-/// Positions at which pages have ended within a revision, each with the key of its `c` pair. Without them, every page
-/// of a large revision would scan it from the start.
-pub(crate) type Bookmarks = Mutex<VecDeque<(Position, Vec<u8>)>>;
+/// What a replica remembers of recent pages, for the pages that follow them.
+#[derive(Default)]
+pub(crate) struct Bookmarks {
+    /// Positions at which pages have ended within a revision, each with the key of its `c` pair. Without them, every
+    /// page of a large revision would scan it from the start.
+    pairs: Mutex<VecDeque<(Position, Vec<u8>)>>,
+    /// The position of the last unfinished replay, and its versions.
+    pub(crate) replay: Mutex<Option<(Position, Carried)>>,
+}
 
 /// A page of changes under construction.
 struct PageBuilder<'a> {
@@ -61,7 +67,8 @@ impl PageBuilder<'_> {
             previous: None,
         };
         if let Detail::Items { values, previous } = self.request.detail {
-            let load = |stored: Option<Stored>| stored.map(|it| it.item(&self.view.pin, !values)).transpose();
+            let load =
+                |stored: Option<Stored>| stored.map(|it| it.into_shared_item(&self.view.pin, !values)).transpose();
             if !kind.is_deletion {
                 change.item = load(self.events.written(&change.key, revision, self.seqno)?)?;
             }
@@ -133,7 +140,8 @@ impl PageBuilder<'_> {
     }
 
     fn read_recent(&mut self, from: Revision, bookmarks: &Bookmarks) -> Result<(), StoreError> {
-        let marked = bookmarks.lock().iter().find(|(at, _)| *at == self.request.after).map(|(_, pair)| pair.clone());
+        let marked =
+            bookmarks.pairs.lock().iter().find(|(at, _)| *at == self.request.after).map(|(_, pair)| pair.clone());
         // This is the pair of the last returned change.
         let mut last_pair = marked.unwrap_or_else(|| keys::changes(from, 0));
         let mut pairs = self.view.pin.stored().range(Bound::Included(last_pair.clone()), after_prefix(b"c"));
@@ -150,7 +158,7 @@ impl PageBuilder<'_> {
             }
         }
         if self.page.upto.key.is_some() {
-            let mut bookmarks = bookmarks.lock();
+            let mut bookmarks = bookmarks.pairs.lock();
             bookmarks.truncate(BOOKMARKS_MAX - 1);
             bookmarks.push_front((self.page.upto.clone(), last_pair));
         }
@@ -212,7 +220,7 @@ pub(crate) fn page(
     let space = retained.map_or(HistorySpace::Recent, |_| HistorySpace::Retained);
     let mut reading = PageBuilder {
         view,
-        events: EventReader::new(&view.pin, space),
+        events: EventReader::new(&view.pin, space, matches!(request.detail, Detail::Items { previous: true, .. })),
         seqno: 0,
         is_past_key: false,
         request,
@@ -222,9 +230,18 @@ pub(crate) fn page(
         scanned: 0,
         revision: Revision(0),
     };
+    // A node may have a thousand native groups, and there is no memory for versions in each of them.
+    if view.state.is_etcd && request.detail == (Detail::Items { values: true, previous: true }) {
+        let replay = bookmarks.replay.lock().take_if(|(position, _)| position == after);
+        reading.events.carried = Some(replay.map(|(_, carried)| carried).unwrap_or_default());
+    }
     match retained {
         None => reading.read_recent(after.last_complete_revision().next(), bookmarks)?,
         Some(id) => reading.read_retained(id, after.last_complete_revision().next())?,
+    }
+    let is_unfinished = reading.page.upto.last_complete_revision() < newest;
+    if let Some(carried) = reading.events.carried.filter(|carried| is_unfinished && !carried.is_empty()) {
+        *bookmarks.replay.lock() = Some((reading.page.upto.clone(), carried));
     }
     Ok(Ok(reading.page))
 }

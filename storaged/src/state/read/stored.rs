@@ -9,6 +9,20 @@ use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::Item;
 
+/// A smaller version is always copied, so that a page of them does not hold many times its size in blocks.
+const SHARED_BYTES_MIN: usize = if cfg!(test) { 12 } else { 256 };
+
+/// Converts a version that has a value. Also returns the length of that value.
+fn into_item(
+    key: Bytes,
+    VersionRef { create, modified, version, value, expiry, user }: VersionRef<'_>,
+    take_value: impl FnOnce(&[u8]) -> Bytes,
+) -> Result<(Item, usize), StoreError> {
+    let value = value.ok_or_else(|| StoreError::Damaged("a live version has no value".into()))?;
+    let (create_revision, mod_revision, by) = (create, modified, user.to_owned());
+    Ok((Item { key, value: take_value(value), create_revision, mod_revision, version, expiry, by }, value.len()))
+}
+
 /// A user key with an encoded version that has a value, or with the pointer to one.
 pub(crate) struct Stored {
     pub(crate) key: Bytes,
@@ -52,18 +66,18 @@ impl Stored {
     pub(crate) fn load(&self, pin: &Pin, keys_only: bool) -> Result<(Item, usize), StoreError> {
         let summary = keys_only.then(|| ValuePointer::summary(&self.raw)).flatten();
         let (omitted_bytes, encoded) = summary.map_or_else(|| self.resolve(pin).map(|version| (0, version)), Ok)?;
-        let VersionRef { create, modified, version, value, expiry, user } = VersionRef::decode(&encoded)?;
-        let value = value.ok_or_else(|| StoreError::Damaged("a live version has no value".into()))?;
-        let item = Item {
-            key: self.key.clone(),
-            value: if keys_only { Bytes::new() } else { Version::detach(&encoded, value) },
-            create_revision: create,
-            mod_revision: modified,
-            version,
-            expiry,
-            by: user.to_owned(),
-        };
-        Ok((item, omitted_bytes + value.len()))
+        let take_value = |value: &[u8]| if keys_only { Bytes::new() } else { Version::detach(&encoded, value) };
+        let (item, value_bytes) = into_item(self.key.clone(), VersionRef::decode(&encoded)?, take_value)?;
+        Ok((item, omitted_bytes + value_bytes))
+    }
+
+    /// Like [`Stored::item`], for an item that is about to be encoded. Its value may keep a whole block in memory.
+    pub(super) fn into_shared_item(self, pin: &Pin, keys_only: bool) -> Result<Item, StoreError> {
+        if keys_only || self.raw.len() < SHARED_BYTES_MIN || ValuePointer::decode(&self.raw).is_some() {
+            return self.item(pin, keys_only);
+        }
+        let version = VersionRef::decode(&self.raw)?;
+        into_item(self.key, version, |value| self.raw.slice_ref(value)).map(|(item, _)| item)
     }
 
     /// Like [`Stored::load`], without the length.

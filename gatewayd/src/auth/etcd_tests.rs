@@ -103,10 +103,12 @@ fn leases_and_compaction_require_current_write_permissions() {
     assert_eq!(decisions(EtcdRequest::Grant { lease: 1, ttl_ms: 2_000 }), [false, true, true]);
     assert_eq!(decisions(EtcdRequest::Compact(Revision(1))), [false, false, true]);
     assert_eq!(decisions(EtcdRequest::Renew(Vec::new())), [false; 3]);
+    assert_eq!(decisions(EtcdRequest::ExpireWithin { history_bytes_max: 1 }), [false; 3]);
     for (earlier, is_covered) in [(&[][..], true), (&["w/"], true), (&["w/", "x/"], false), (&[""], false)] {
         let restriction = grant(json!({"etcd_write": earlier})).etcd_restriction();
         let attach = EtcdRequest::Steps { steps: vec![put("w/k", 1)], restriction: restriction.clone() };
-        for request in [attach, EtcdRequest::Revoke { lease: 1, restriction }] {
+        let within = EtcdRequest::RevokeWithin { lease: 1, restriction: restriction.clone(), history_bytes_max: 1 };
+        for request in [attach, within, EtcdRequest::Revoke { lease: 1, restriction }] {
             assert_eq!(decisions(request), [false, is_covered, true], "{earlier:?}");
         }
     }

@@ -436,11 +436,12 @@ impl Grant {
             EtcdRequest::Steps { steps, .. } if !steps.iter().any(attaches) => {
                 self.missing_permission(Requirement::EtcdAnyKey)
             }
-            EtcdRequest::Steps { restriction, .. } | EtcdRequest::Revoke { restriction, .. } => {
-                self.missing_lease_permission(restriction.as_ref())
-            }
+            EtcdRequest::Steps { restriction, .. }
+            | EtcdRequest::Revoke { restriction, .. }
+            | EtcdRequest::RevokeWithin { restriction, .. } => self.missing_lease_permission(restriction.as_ref()),
             EtcdRequest::Grant { .. } | EtcdRequest::Compact(_) => self.missing_permission(Requirement::EtcdAnyWrite),
             EtcdRequest::Renew(_) => Some("renew etcd leases for other callers".into()),
+            EtcdRequest::ExpireWithin { .. } => Some("expire etcd leases".into()),
             EtcdRequest::Restore { .. } => self.missing_permission(Requirement::Privilege(Power::Backup)),
         }
     }

@@ -215,7 +215,7 @@ impl Router {
         if !self.config.audit.prefixes.is_empty() && caller.client.transport != Transport::Internal {
             let subjects = match request.need().etcd_write() {
                 // Boxed, because it is rare and would make the future of every request larger.
-                Some(&EtcdRequest::Revoke { lease, .. }) => {
+                Some(&(EtcdRequest::Revoke { lease, .. } | EtcdRequest::RevokeWithin { lease, .. })) => {
                     Box::pin(self.audited_keys_of_lease(Space::Etcd, lease, deadline)).await?
                 }
                 _ => self.audited_keys(request.need()),

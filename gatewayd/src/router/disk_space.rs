@@ -9,13 +9,15 @@ use crate::view::quorum_size;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::ETCD_GROUP;
-use mareedb_ipc::wire::stable::command::{Op, Txn};
+use mareedb_ipc::wire::stable::command::{Op, SCALE_LEVEL, Txn};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, Step};
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 const LOW_DISK: &str = "the disk is nearly full on ";
+/// A replica keeps this much history of a delete in memory if its disk is full.
+const ALWAYS_ALLOWED_BYTES: u64 = 160 << 20;
 
 /// Whether a write was rejected for lack of disk space, rather than by `storage.quota_bytes`.
 pub(crate) fn is_low_disk(error: &ApiError) -> bool {
@@ -135,10 +137,11 @@ impl DiskSpace {
 
     /// Returns the space that every member has for the history of a delete, or `None` if all stored data would fit. The
     /// history of very short keys can be several times as large as they are in a table.
-    pub(crate) fn scarce_bytes(&self) -> Option<u64> {
+    pub(crate) fn history_bytes_max(&self) -> Option<u64> {
         let (local, reports) = (self.local(), self.reports.read());
         let spaces = reports.values().map(|report| report.estimate(local)).chain([local]);
-        spaces.filter(|space| (1..space.used.saturating_mul(4)).contains(&space.free)).map(|space| space.free / 2).min()
+        let scarce = spaces.filter(|space| (1..space.used.saturating_mul(4)).contains(&space.free));
+        scarce.map(|space| ALWAYS_ALLOWED_BYTES.max(space.free / 2)).min()
     }
 
     /// Whether any member has less free space than its reserve for puts.
@@ -149,6 +152,12 @@ impl DiskSpace {
 }
 
 impl Router {
+    /// Returns the limit for the history that the end of an etcd lease may write, if there is one (ETCD-16). Below
+    /// format level 5, each entry deletes only as many keys as fit in memory.
+    pub(crate) fn lease_history_bytes_max(&self) -> Option<u64> {
+        self.disk_space.history_bytes_max().filter(|_| self.view().is_some_and(|view| view.level >= SCALE_LEVEL))
+    }
+
     /// The names of the online members that have too little free space for this kind of write.
     pub(crate) fn low_disks(&self, kind: WriteKind) -> Vec<String> {
         let Some(view) = self.view() else {

@@ -148,6 +148,55 @@ async fn large_results_of_writes_match_etcd() {
 }
 
 #[tokio::test]
+async fn transactions_that_put_and_delete_one_key_match_etcd() {
+    let (testbed, Some(real)) = tokio::join!(etcd_cluster(1, LITTLE_MEMORY), RealEtcd::start()) else { return };
+    let (ours, theirs) = (EtcdClient::new(testbed.cluster.nodes[0].etcd()), EtcdClient::new(real.addr));
+    let delete_from = |key| RequestDeleteRange(pb::DeleteRangeRequest { range_end: bytes("\0"), ..delete(key) });
+    // With large values, the gateway reads the results from the history.
+    for step in [2, 1_000] {
+        tokio::join!(fill(&ours, step), fill(&theirs, step));
+        let steps = [
+            delete_from("big/9"),
+            RequestPut(put("big/95", "deleted before and after")),
+            RequestPut(put("big/55", "replaced")),
+            RequestPut(pb::PutRequest { ignore_value: true, ..put("big/56", "") }),
+            RequestPut(put("big/44+", "created")),
+            RequestRange(range("big/")),
+            RequestRange(sorted(SortOrder::Descend, SortTarget::Key, 80)),
+            delete_from("big/1"),
+            RequestPut(put("big/77", "created again")),
+            RequestRange(range("big/")),
+        ];
+        assert_same_txn(&ours, &theirs, txn(steps)).await;
+        let nested = [RequestPut(put("big/0+", "")), RequestDeleteRange(delete("big/0+"))];
+        assert_same_txn(&ours, &theirs, txn(nested.map(|request| RequestTxn(txn([request]))))).await;
+        assert_eq!(ours.put("next", "").await.unwrap(), theirs.put("next", "").await.unwrap());
+        assert_same_range(&ours, &theirs, range("big/")).await;
+    }
+}
+
+/// ETCD-17
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_burst_of_writes_that_is_larger_than_the_memory_waits_with_its_clients() {
+    let testbed = etcd_cluster(1, LITTLE_MEMORY).await;
+    let addr = testbed.cluster.nodes[0].etcd();
+    let (client, value) = (EtcdClient::new(addr), "x".repeat(100_000));
+    // The client learns the size of its windows.
+    client.put("first", "").await.unwrap();
+    let write = async |number: usize| {
+        let mut request = tonic::Request::new(txn([RequestPut(put(&number.to_string(), &value))]));
+        request.set_timeout(TIMEOUT);
+        client.kv().txn(request).await.map(drop).map_err(|status| status.message().to_owned())
+    };
+    let failures = Vec::from_iter(join_all((0..300).map(write)).await.into_iter().filter_map(Result::err));
+    assert_eq!((failures.len(), failures.first()), (0, None));
+
+    let body = format!(r#"{{"key":"aw==","value":"{value}"}}"#);
+    let statuses = join_all((0..200).map(async |_| post(addr, "/v3/kv/put", &body).await.0)).await;
+    assert_eq!(statuses, [200; 200]);
+}
+
+#[tokio::test]
 async fn many_keys_and_leases_are_listed_and_deleted() {
     let testbed = etcd_cluster(1, "[limits]\ntxn_operations_max = 4096\n").await;
     let client = EtcdClient::new(testbed.cluster.nodes[0].etcd());

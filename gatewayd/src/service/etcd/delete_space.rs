@@ -5,19 +5,16 @@ use super::{EtcdError, EtcdService};
 use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::limits::admission::Kind;
 use crate::router::ReadFrom;
-use mareedb_ipc::wire::stable::etcd::{PageQuery, ScanQuery, Span, Step};
+use mareedb_ipc::wire::stable::etcd::{PageQuery, ScanQuery, Span, Step, history_bytes};
 use tokio::time::Instant;
 
-/// A replica keeps this much history in memory if its disk is full.
-const ALWAYS_ALLOWED_BYTES: u64 = 160 << 20;
-/// Larger values stay in their files, and are not copied into the history.
-const COPIED_VALUE_BYTES_MAX: u32 = 4096;
 const PAGE_BYTES: u32 = 64 << 10;
 
-/// Estimates the size of the tombstones, the change and the old version that deleting a key writes.
-fn history_bytes(key: &[u8], value_bytes: u32) -> u64 {
-    let pair = key.len() as u64 + 80;
-    if value_bytes <= COPIED_VALUE_BYTES_MAX { 4 * pair + u64::from(value_bytes) } else { 8 * pair }
+/// Returns the error for a delete or a revocation whose history would not fit.
+pub(super) fn no_space() -> EtcdError {
+    let message = "nothing was deleted: a member has too little disk space for the history of these keys; delete \
+                   smaller ranges, and compact after each";
+    EtcdError::Other(tonic::Code::ResourceExhausted, message.into())
 }
 
 /// Returns the ranges of several keys that the steps may delete.
@@ -37,7 +34,7 @@ impl EtcdService {
         steps: &[Step],
         deadline: Instant,
     ) -> Result<(), EtcdError> {
-        let Some(available) = self.router.disk_space.scarce_bytes() else { return Ok(()) };
+        let Some(available) = self.router.disk_space.history_bytes_max() else { return Ok(()) };
         self.router
             .allow(caller, operation, Requirement::EtcdSteps(steps), ReadConsistency::Linearizable, deadline)
             .await?;
@@ -52,12 +49,10 @@ impl EtcdService {
                 .items
                 .iter()
                 .zip(found.value_bytes)
-                .map(|(item, value)| history_bytes(&item.key, value))
+                .map(|(item, value)| history_bytes(&item.key, value.into()))
                 .sum::<u64>();
-            if bytes > available.max(ALWAYS_ALLOWED_BYTES) {
-                let message = "nothing was deleted: a member has too little disk space for the history of these keys; \
-                               delete smaller ranges, and compact after each";
-                return Err(EtcdError::Other(tonic::Code::ResourceExhausted, message.into()));
+            if bytes > available {
+                return Err(no_space());
             }
             spans.extend(found.page.next.map(|start| Span { start, ..query.page.span }));
         }

@@ -108,8 +108,15 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<pb::LeaseRevokeResponse, EtcdError> {
         let grant = self.allow_leases(caller, "etcd_revoke", Requirement::EtcdAnyWrite, deadline).await?;
-        let revoke = EtcdRequest::Revoke { lease: request.id.cast_unsigned(), restriction: grant.etcd_restriction() };
-        let (result, revision) = self.write(caller, "etcd_revoke", revoke, deadline).await?;
+        let (lease, restriction) = (request.id.cast_unsigned(), grant.etcd_restriction());
+        let revoke = match self.router.lease_history_bytes_max() {
+            Some(history_bytes_max) => EtcdRequest::RevokeWithin { lease, restriction, history_bytes_max },
+            None => EtcdRequest::Revoke { lease, restriction },
+        };
+        let (result, revision) = match self.write(caller, "etcd_revoke", revoke, deadline).await {
+            Err(error) if error == Rejection::TooLarge.into() => return Err(super::delete_space::no_space()),
+            written => written?,
+        };
         if matches!(result, EtcdResult::Revoked { more: true }) {
             // The lease is already revoked. If this fails, the leader deletes the remaining keys.
             expire_due(&self.router, &PartitionRef::etcd()).await;

@@ -146,8 +146,8 @@ struct Writes<'a> {
 }
 
 impl<'a> Writes<'a> {
-    /// Collects the writes of a branch, and rejects those conflicts that etcd rejects in advance. It misses a few, such
-    /// as a put into an unbounded delete. The state machine rejects those if they actually change a key twice.
+    /// Collects the writes of a branch, and rejects those conflicts that etcd rejects in advance. It allows a few, such
+    /// as a put into an unbounded delete, and programs use that to replace all keys.
     fn of(ops: &'a [pb::RequestOp]) -> Result<Writes<'a>, EtcdError> {
         let (mut writes, mut nested, mut puts) = (Writes::default(), Vec::new(), Vec::new());
         for op in ops {

@@ -5,6 +5,7 @@ use crate::router::{PartitionRef, Router};
 use futures::future::join_all;
 use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{Op, OpResult, WATCH_LEVEL};
+use mareedb_ipc::wire::stable::etcd::EtcdRequest;
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse, ReplicaStatus};
 use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId};
 use mareedb_ipc::world::wall_ms;
@@ -65,7 +66,11 @@ pub(crate) async fn expire_due(router: &Router, part: &PartitionRef) {
     }
     let (mut entries, entries_max) = (1, if part.group.is_etcd() { ETCD_ENTRIES_MAX } else { 1 });
     loop {
-        let results = join_all((0..entries).map(|_| router.write_in(part, "expire", Op::ExpireDue, deadline()))).await;
+        let op = match part.group.is_etcd().then(|| router.lease_history_bytes_max()).flatten() {
+            Some(history_bytes_max) => Op::Etcd(Box::new(EtcdRequest::ExpireWithin { history_bytes_max })),
+            None => Op::ExpireDue,
+        };
+        let results = join_all((0..entries).map(|_| router.write_in(part, "expire", op.clone(), deadline()))).await;
         if !results.iter().all(|result| matches!(result, Ok(Some(OpResult::Expire { more: true })))) {
             return;
         }

@@ -53,6 +53,29 @@ pub enum EtcdRequest {
         /// The revision of the key space after the restore. All earlier revisions count as compacted.
         revision: Revision,
     },
+    /// Like `Revoke`, but rejected with [`Rejection::TooLarge`] if disk space is too scarce. Since level 5.
+    RevokeWithin {
+        /// The lease id.
+        lease: u64,
+        /// Limits the leases that may be revoked.
+        restriction: Option<Restriction>,
+        /// The limit for the [`history_bytes`] of the lease's keys.
+        history_bytes_max: u64,
+    },
+    /// Like `Op::ExpireDue`, but postpones the end of a lease for which disk space is too scarce. Since level 5.
+    ExpireWithin {
+        /// The limit for the [`history_bytes`] of a lease's keys.
+        history_bytes_max: u64,
+    },
+}
+
+/// Estimates the size of the tombstones, the change and the old version that deleting a key writes. Outcomes depend on
+/// this, so it must not change.
+pub fn history_bytes(key: &[u8], value_bytes: u64) -> u64 {
+    /// Larger values stay in their files, and are not copied into the history.
+    const COPIED_VALUE_BYTES_MAX: u64 = 4096;
+    let pair = key.len() as u64 + 80;
+    if value_bytes <= COPIED_VALUE_BYTES_MAX { 4 * pair + value_bytes } else { 8 * pair }
 }
 
 /// The permissions of a caller who may not write all keys. Clients choose and reuse lease ids, so only the state
@@ -291,7 +314,7 @@ pub struct Selected {
 pub enum Rejection {
     /// A put keeps the value or lease of a key that does not exist.
     KeyNotFound,
-    /// The request changes a key twice.
+    /// The request puts a key twice, or below level 5 changes it twice.
     DuplicateKey,
     /// The lease has expired, was revoked or never existed.
     LeaseNotFound,
@@ -303,7 +326,7 @@ pub enum Rejection {
     Compacted,
     /// The revision has not been reached yet.
     FutureRevision,
-    /// The request scans, deletes or returns more than one log entry may.
+    /// The request scans, deletes or returns more than it may.
     TooLarge,
 }
 

@@ -315,6 +315,11 @@ fn etcd_requests_and_results() {
     assert_encodings(vec![(LocalQueryResponse::EtcdPage(page.clone()), "0b 00 03 01016b 05 06")]);
 
     // Format level 5.
+    assert_encodings(vec![
+        (EtcdRequest::RevokeWithin { lease: 4, restriction: None, history_bytes_max: 5 }, "06 04 00 05"),
+        (EtcdRequest::ExpireWithin { history_bytes_max: 5 }, "07 05"),
+    ]);
+    assert_eq!([4096, 4097].map(|value_bytes| history_bytes(b"k", value_bytes)), [4420, 648]);
     assert_encodings(vec![(StepResult::Deferred { changed: 300 }, "02 ac02")]);
     let scan = ScanQuery { page: query, keys: vec![letter("k")], bytes_max: 7, is_continued: true };
     assert_encodings(vec![

@@ -247,6 +247,12 @@ impl<'a> Batch<'a> {
         self.history.push((key, Some(value)));
     }
 
+    /// Drops the history pairs with these keys that have been added since the savepoint.
+    pub(super) fn withdraw_history(&mut self, keys: &[Vec<u8>]) {
+        let first = self.savepoint.as_ref().map_or(0, |savepoint| savepoint.history);
+        self.history.extract_if(first.., |(key, _)| keys.contains(key)).for_each(drop);
+    }
+
     /// Removes all superseded versions. They can differ between replicas, so they must not affect any outcome (DET-1).
     pub(super) fn remove_history(&mut self) -> Result<(), StoreError> {
         self.history.clear();

@@ -24,7 +24,7 @@ pub(super) struct BulkDelete {
     prefix_bytes: usize,
     cause: Cause,
     /// The number of the entry's other writes that precede it.
-    position: usize,
+    pub(super) position: usize,
 }
 
 /// Schedules the deletion of the keys in `[start, end)` that the entry has not written.

@@ -15,6 +15,7 @@ use crate::state::records::{self, Lease, NEVER, StateRecord};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, PARTITION_LEVEL, SCALE_LEVEL, WATCH_LEVEL};
+use mareedb_ipc::wire::stable::etcd::history_bytes;
 use mareedb_ipc::wire::stable::expiry::{Expiry, KeyLifetime, OnExpiry};
 use std::ops::Bound;
 
@@ -37,6 +38,8 @@ const CHECKS_PER_ENTRY_MAX: usize = 4096;
 const ETCD_CHECKS_PER_ENTRY_MAX: usize = 64;
 /// Maximum time to scan ahead for the next `x` pair. Overwritten keys leave tombstones, which are slow to skip.
 const LOOK_AHEAD_MS: u64 = 5_000;
+/// The delay after which an etcd lease is checked again if there was no disk space to end it.
+const POSTPONE_MS: u64 = 30_000;
 /// Number of a lease's keys that are fetched at a time for removal.
 const LEASE_KEYS_BATCH_SIZE: usize = 64;
 
@@ -336,8 +339,21 @@ fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, St
     Ok(true)
 }
 
+/// Returns whether deleting the keys of an etcd lease stays within a limit on their history, if there is one (ETCD-16).
+pub(super) fn history_fits(batch: &Batch, id: u64, bytes_max: Option<u64>) -> Result<bool, StoreError> {
+    let Some(bytes_max) = bytes_max else { return Ok(true) };
+    let (all, mut bytes) = (keys::leased(id, b""), 0);
+    batch.scan(all.clone(), after_prefix(&all), |pair, _| {
+        let key = &pair[all.len()..];
+        let value = write::current(batch, key)?.and_then(|version| version.value);
+        bytes += history_bytes(key, value.map_or(0, |value| value.len() as u64));
+        Ok(bytes <= bytes_max)
+    })?;
+    Ok(bytes <= bytes_max)
+}
+
 /// Checks a lease whose `x` pair is due. Returns `false` if the next entry must check it again.
-fn check_lease(batch: &mut Batch, id: u64) -> Result<bool, StoreError> {
+fn check_lease(batch: &mut Batch, id: u64, history_bytes_max: Option<u64>) -> Result<bool, StoreError> {
     let Some(mut lease) = batch.read::<Lease>(&keys::lease(id))? else {
         return Ok(true);
     };
@@ -349,7 +365,16 @@ fn check_lease(batch: &mut Batch, id: u64) -> Result<bool, StoreError> {
         return Ok(true);
     }
     // LEASE-1
-    let end_ms = lease_end_ms(&batch.state, &lease);
+    let mut end_ms = lease_end_ms(&batch.state, &lease);
+    let is_overdue = lease.has_expired.is_none() && end_ms <= batch.state.extension.clock_ms;
+    if is_overdue && !history_fits(batch, id, history_bytes_max)? {
+        tracing::warn!(
+            lease = format_args!("{id:x}"),
+            "an etcd lease cannot expire yet: a member has too little disk space for the history of its keys; grow the \
+             volume, or delete some of the keys and compact"
+        );
+        end_ms = batch.state.extension.clock_ms.saturating_add(POSTPONE_MS);
+    }
     let is_renewed = end_ms > batch.state.extension.clock_ms && !failpoint(Failpoint::RenewalsIgnored);
     if lease.has_expired.is_none() && is_renewed {
         remove_due(batch, lease.check_ms, Due::Lease(id));
@@ -362,8 +387,9 @@ fn check_lease(batch: &mut Batch, id: u64) -> Result<bool, StoreError> {
     remove_lease(batch, id, lease)
 }
 
-/// Expires the keys and leases that are due, up to the limits for one entry.
-pub(super) fn expire_due(batch: &mut Batch) -> Result<OpResult, StoreError> {
+/// Expires the keys and leases that are due, up to the limits for one entry. An etcd lease whose keys need more
+/// history than `history_bytes_max` stays alive.
+pub(super) fn expire_due(batch: &mut Batch, history_bytes_max: Option<u64>) -> Result<OpResult, StoreError> {
     let state = &batch.state.extension;
     let now_ms = state.clock_ms;
     if state.due_pairs == 0 || state.due_ms > now_ms {
@@ -384,7 +410,7 @@ pub(super) fn expire_due(batch: &mut Batch) -> Result<OpResult, StoreError> {
             _ if at_ms > now_ms || number == checks_max || batch.written.is_full() => false,
             _ if ends_one && !batch.written.is_empty() => false,
             Due::Key(key) => expire_key(batch, key, Cause::Expiry, |it| (it.lease, it.due_ms) == (0, at_ms))?,
-            Due::Lease(id) => check_lease(batch, id)?,
+            Due::Lease(id) => check_lease(batch, id, history_bytes_max)?,
         };
         if !is_done {
             next_ms = at_ms;

@@ -86,6 +86,14 @@ impl WriteSet {
         self.keys.contains(key)
     }
 
+    /// Removes the record of a key's write, so that another can take its place.
+    fn withdraw(&mut self, key: &[u8]) -> Option<KeyWrite> {
+        let at = self.contains(key).then(|| self.writes.iter().rposition(|write| write.key == key))??;
+        self.keys.remove(key);
+        self.bulk.iter_mut().for_each(|range| range.position -= usize::from(range.position > at));
+        Some(self.writes.remove(at))
+    }
+
     /// Returns whether the entry has reached its limit for deleting or expiring unnamed keys.
     pub(super) fn is_full(&self) -> bool {
         self.writes.len() >= self.limits.keys
@@ -194,9 +202,15 @@ pub(super) fn delete_version(batch: &mut Batch, key: &Bytes, raw: Bytes, cause: 
     let write = KeyWrite { key: key.clone(), value: None, cause, delta: -1 };
     retained_prefixes::record_change(batch, &write, Some((&old, &raw)));
     record_write(batch, write);
-    if has_end_revision {
-        return Ok(());
+    if !has_end_revision {
+        add_deletion(batch, key, &old);
     }
+    Ok(())
+}
+
+/// Adds a pair to the history that marks a key as deleted at the entry's revision.
+fn add_deletion(batch: &mut Batch, key: &[u8], old: &VersionRef<'_>) {
+    let revision = batch.state.clock;
     let deletion = Version {
         create: old.create,
         modified: revision,
@@ -209,6 +223,35 @@ pub(super) fn delete_version(batch: &mut Batch, key: &Bytes, raw: Bytes, cause: 
     // A deletion counts as superseded immediately, because it leaves no current version.
     batch.add_history(keys::garbage(revision, &history), Bytes::new());
     batch.add_history(history, deletion.encode());
+}
+
+/// Puts an etcd key that the entry has deleted. The key counts as created, and only the put is recorded.
+pub(super) fn put_deleted(
+    batch: &mut Batch,
+    key: &Bytes,
+    value: &Bytes,
+    expiry: Option<Box<Expiry>>,
+) -> Result<(), StoreError> {
+    let (revision, earlier_delta) = (batch.state.clock, batch.written.withdraw(key).map_or(0, |it| it.delta));
+    // The new version will need this key in the history.
+    let deletion = keys::history(key, revision);
+    batch.withdraw_history(&[keys::garbage(revision, &deletion), deletion]);
+    put(batch, key, value, expiry, Cause::Request)?;
+    batch.written.writes.last_mut().expect("the put has been recorded").delta += earlier_delta;
+    Ok(())
+}
+
+/// Deletes an etcd key whose current version is `raw`, which the entry may have put. Only the deletion is recorded.
+pub(super) fn delete_any(batch: &mut Batch, key: &Bytes, raw: Bytes) -> Result<(), StoreError> {
+    let version = VersionRef::decode(&raw)?;
+    let Some(put) = (version.modified == batch.state.clock).then(|| batch.written.withdraw(key)).flatten() else {
+        return delete_version(batch, key, raw, Cause::Request);
+    };
+    // No revision shows this version, so it does not enter the history. The one that it replaced is there already.
+    release_version(batch, key, &version)?;
+    batch.replace(keys::current(key), Some(&raw), None);
+    record_write(batch, KeyWrite { value: None, delta: put.delta - 1, ..put });
+    add_deletion(batch, key, &version);
     Ok(())
 }
 

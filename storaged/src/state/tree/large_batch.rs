@@ -9,7 +9,7 @@ use std::sync::Arc;
 /// Size of the changes that are written to disk together.
 const PART_BYTES: u64 = if cfg!(test) { 1 << 10 } else { 12 << 20 };
 /// Size of the changes that stay in memory if the disk is full. Deleting them may be what frees it.
-const UNSTAGED_BYTES_MAX: u64 = 192 << 20;
+const UNSTAGED_BYTES_MAX: u64 = if cfg!(test) { 64 << 10 } else { 192 << 20 };
 
 /// The first changes of a batch. No other batch may be written until it is complete or dropped.
 pub(crate) struct LargeBatch {

@@ -77,8 +77,8 @@ fn reads_negative_revision(branch: &[pb::RequestOp]) -> bool {
     branch.iter().any(|op| matches!(&op.request, Some(Request::RequestRange(range)) if range.revision < 0))
 }
 
-/// Maree-DB never puts and deletes a key in one revision. etcd's check for duplicate keys overlooks a delete without an
-/// upper bound, and a delete in a later nested transaction than the put.
+/// etcd's check for duplicate keys overlooks a delete without an upper bound, and a delete in a later nested transaction
+/// than the put. Maree-DB then reports only a key's last event. `etcd::large` compares the responses.
 fn may_change_key_twice(branch: &[pb::RequestOp]) -> bool {
     let all = operations(branch);
     let is_unbounded = |op: &&Request| matches!(op, Request::RequestDeleteRange(delete) if delete.range_end == "\0");

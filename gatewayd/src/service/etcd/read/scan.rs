@@ -2,11 +2,13 @@
 
 use super::snapshot::{Batch, Snapshot};
 use crate::service::etcd::EtcdError;
+use crate::service::etcd::convert::PLACEHOLDER;
 use bytes::Bytes;
 use mareedb_api::keys::next_key;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::Item;
 use mareedb_ipc::wire::stable::etcd::{PageQuery, Selection, Span, Step, lease_of};
+use mareedb_ipc::wire::stable::expiry::Expiry;
 use std::sync::Arc;
 
 /// The conditions that an item must meet to be returned.
@@ -54,6 +56,11 @@ pub(crate) struct Earlier {
 enum Effect {
     Unchanged,
     Put,
+    /// The step with this index has put the key, and a later one will delete it, so no revision has that version.
+    Transient {
+        index: usize,
+        was_deleted: bool,
+    },
     Deleted,
 }
 
@@ -61,10 +68,18 @@ impl Earlier {
     /// Returns the effect on `start`, and the next key on which the effect may be different.
     fn effect_from(&self, start: &Bytes) -> (Effect, Option<Bytes>) {
         let (mut effect, mut end) = (Effect::Unchanged, None::<&Bytes>);
-        for step in &self.executed[..self.count] {
+        for (index, step) in self.executed[..self.count].iter().enumerate() {
             let boundary = match step {
-                // A key changes only once in a request, so a delete cannot have followed its put.
-                Step::Put { key, .. } if key == start => return (Effect::Put, Some(next_key(key))),
+                // A request puts a key only once.
+                Step::Put { key, .. } if key == start => {
+                    let deletes_key = |step: &Step| matches!(step, Step::Delete { span, .. } if span.contains(key));
+                    let effect = match self.executed[index..].iter().position(deletes_key) {
+                        None => Effect::Put,
+                        Some(distance) if index + distance < self.count => Effect::Deleted,
+                        Some(_) => Effect::Transient { index, was_deleted: effect == Effect::Deleted },
+                    };
+                    return (effect, Some(next_key(key)));
+                }
                 Step::Delete { span, .. } if span.contains(start) => {
                     effect = Effect::Deleted;
                     &span.end
@@ -126,8 +141,55 @@ impl Scan {
         self.earlier.as_ref().map_or((Effect::Unchanged, None), |earlier| earlier.effect_from(start))
     }
 
-    fn query(&self, span: Span, effect: Effect, Wanted { limit, keys_only, counts }: Wanted) -> PageQuery {
-        PageQuery { span, revision: self.revision.filter(|_| effect == Effect::Unchanged), limit, keys_only, counts }
+    /// Reads keys on which the earlier steps had the same effect.
+    async fn read_run(
+        &self,
+        snapshot: &mut Snapshot,
+        (span, keys, effect): (Span, Vec<Bytes>, Effect),
+        wanted: Wanted,
+        is_continued: bool,
+    ) -> Result<Batch, EtcdError> {
+        if let Effect::Transient { index, was_deleted } = effect {
+            // Boxed, because it is rare and would make the future of every read larger.
+            return Box::pin(self.rebuild_put(snapshot, index, was_deleted, wanted)).await;
+        }
+        let (revision, Wanted { limit, keys_only, counts }) =
+            (self.revision.filter(|_| effect == Effect::Unchanged), wanted);
+        snapshot.read(PageQuery { span, revision, limit, keys_only, counts }, keys, is_continued).await
+    }
+
+    /// Derives the item of [`Effect::Transient`] from its step and from the version before the write.
+    async fn rebuild_put(
+        &self,
+        snapshot: &mut Snapshot,
+        index: usize,
+        was_deleted: bool,
+        wanted: Wanted,
+    ) -> Result<Batch, EtcdError> {
+        let step = self.earlier.as_ref().map(|earlier| &earlier.executed[index]);
+        let (Some(Step::Put { key, value, lease, .. }), Some(before)) = (step, self.revision) else {
+            unreachable!("only a put within a write is transient");
+        };
+        if wanted.limit == 0 {
+            return Ok(Batch { count: 1, ..Batch::default() });
+        }
+        let span = Span::new(key.clone(), Bytes::new());
+        let query = PageQuery { span, revision: Some(before), limit: 1, keys_only: value.is_some(), counts: false };
+        let mut batch = snapshot.read(query, Vec::new(), true).await?;
+        let old = batch.items.pop().filter(|_| !was_deleted);
+        let old = old.unwrap_or(Item { create_revision: before.next(), ..PLACEHOLDER });
+        let (value, lease) = (value.as_ref().unwrap_or(&old.value), lease.unwrap_or(lease_of(&old)));
+        let item = Item {
+            key: key.clone(),
+            value: if wanted.keys_only { Bytes::new() } else { value.clone() },
+            create_revision: old.create_revision,
+            mod_revision: before.next(),
+            version: old.version + 1,
+            expiry: (lease != 0).then(|| Box::new(Expiry { lease, ..Expiry::default() })),
+            by: String::new(),
+        };
+        let value_bytes = Vec::from_iter(u32::try_from(value.len()).ok().filter(|_| wanted.keys_only));
+        Ok(Batch { items: vec![item], value_bytes, count: 1, next: None, charge: batch.charge })
     }
 
     /// Reads the next page, which may be empty.
@@ -141,7 +203,7 @@ impl Scan {
         }
         let span = Span { start, end: self.next.as_ref().unwrap_or(&self.end).clone() };
         let is_continued = std::mem::replace(&mut self.is_started, true);
-        let mut batch = snapshot.read(self.query(span, effect, wanted), Vec::new(), is_continued).await?;
+        let mut batch = self.read_run(snapshot, (span, Vec::new(), effect), wanted, is_continued).await?;
         self.next = batch.next.take().or(self.next.take());
         self.count += batch.count;
         Ok(batch)
@@ -157,7 +219,6 @@ impl Scan {
         let Some((effect, _)) = keys.first().map(|key| self.effect_from(key)) else { return Ok(Batch::default()) };
         let keys = keys.into_iter().take_while(|key| self.effect_from(key).0 == effect).collect();
         let span = Span { start: self.next.clone().unwrap_or_default(), end: self.end.clone() };
-        let query = self.query(span, effect, Wanted { limit: u64::MAX, keys_only, counts: false });
-        snapshot.read(query, keys, true).await
+        self.read_run(snapshot, (span, keys, effect), Wanted { limit: u64::MAX, keys_only, counts: false }, true).await
     }
 }

@@ -1,4 +1,4 @@
-//! Grants, renews and revokes etcd leases, whose ids are chosen by clients.
+//! Grants, renews and ends etcd leases, whose ids are chosen by clients.
 
 use super::{Failure, at_next_revision};
 use crate::state::apply::batch::Batch;
@@ -65,8 +65,20 @@ pub(super) fn renew(
     renewals.iter().map(renew).collect::<Result<_, _>>().map(EtcdResult::Renewed)
 }
 
-pub(super) fn revoke(batch: &mut Batch, id: u64, restriction: Option<&Restriction>) -> Result<EtcdResult, Failure> {
+pub(super) fn expire(batch: &mut Batch, history_bytes_max: Option<u64>) -> Result<OpResult, Failure> {
+    at_next_revision(batch, |batch| Ok(expiry::expire_due(batch, history_bytes_max)?))
+}
+
+pub(super) fn revoke(
+    batch: &mut Batch,
+    id: u64,
+    restriction: Option<&Restriction>,
+    history_bytes_max: Option<u64>,
+) -> Result<EtcdResult, Failure> {
     usable(batch, id, restriction)?;
+    if !expiry::history_fits(batch, id, history_bytes_max)? {
+        return Err(Rejection::TooLarge.into());
+    }
     let result = at_next_revision(batch, |batch| Ok(expiry::revoke(batch, id)?))?;
     Ok(EtcdResult::Revoked { more: result == OpResult::Expire { more: true } })
 }

@@ -8,7 +8,7 @@ mod steps;
 
 use super::batch::Batch;
 use super::txn::Abort;
-use super::{ApplyContext, bulk_delete, expiry, restore};
+use super::{ApplyContext, bulk_delete, restore};
 use crate::state::error::StoreError;
 use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::records::{EtcdState, StateRecord};
@@ -61,10 +61,15 @@ pub(super) fn transact(batch: &mut Batch, txn: &Txn, context: &ApplyContext) -> 
     let was_restoring = batch.state.extension.is_restoring();
     let result = match (&txn.success[..], txn.etcd()) {
         _ if batch.state.level < ETCD_LEVEL => return Ok(Outcome::Unsupported),
+        (_, Some(EtcdRequest::RevokeWithin { .. } | EtcdRequest::ExpireWithin { .. }))
+            if !batch.state.is_scaled_etcd() =>
+        {
+            return Ok(Outcome::Unsupported);
+        }
         (_, Some(request)) => execute(batch, request, context),
         ([Op::AbandonRestore], _) => Ok(restore::abandon_etcd(batch)?),
         _ if batch.state.extension.is_restoring() => return Ok(Outcome::Restoring),
-        ([Op::ExpireDue], _) => at_next_revision(batch, |batch| Ok(expiry::expire_due(batch)?)),
+        ([Op::ExpireDue], _) => leases::expire(batch, None),
         _ => return Ok(Outcome::Unsupported),
     };
     let result = match result {
@@ -89,7 +94,11 @@ fn execute(batch: &mut Batch, request: &EtcdRequest, context: &ApplyContext) -> 
         EtcdRequest::Steps { steps, restriction } => steps::execute(batch, steps, restriction.as_ref(), context)?,
         EtcdRequest::Grant { lease, ttl_ms } => leases::grant(batch, *lease, *ttl_ms, context)?,
         EtcdRequest::Renew(renewals) => leases::renew(batch, renewals, context)?,
-        EtcdRequest::Revoke { lease, restriction } => leases::revoke(batch, *lease, restriction.as_ref())?,
+        EtcdRequest::Revoke { lease, restriction } => leases::revoke(batch, *lease, restriction.as_ref(), None)?,
+        EtcdRequest::RevokeWithin { lease, restriction, history_bytes_max } => {
+            leases::revoke(batch, *lease, restriction.as_ref(), Some(*history_bytes_max))?
+        }
+        EtcdRequest::ExpireWithin { history_bytes_max } => return leases::expire(batch, Some(*history_bytes_max)),
         EtcdRequest::Compact(revision) => compact(&mut batch.state, *revision)?,
     }))
 }

@@ -2,6 +2,9 @@
 //!
 //! As in etcd, this takes three passes. All conditions are evaluated against the state before the request, which
 //! selects the steps. Those are checked for errors, and then run in order.
+//!
+//! From format level 5, a request may both put and delete a key. Its steps see each change, but a key has only one
+//! version per revision, so the history and watches get only the last.
 
 use super::{Failure, at_next_revision, check_revision, leases};
 use crate::state::apply::batch::Batch;
@@ -206,7 +209,7 @@ fn run(batch: &mut Batch, step: &Step, budget: &mut Budget) -> Result<StepResult
         Step::If { .. } | Step::Skip(_) | Step::Historical { .. } => StepResult::Keys(Selected::default()),
         Step::Range(selection) => range(batch, selection, budget)?,
         Step::Put { key, value, lease, previous } => {
-            StepResult::Keys(put(batch, key, value.as_ref(), *lease, *previous)?)
+            StepResult::Keys(put(batch, key, value.as_ref(), *lease, *previous, budget)?)
         }
         Step::Delete { span, previous } => delete(batch, span, *previous, budget)?,
     };
@@ -247,10 +250,22 @@ fn range(batch: &Batch, selection: &Selection, budget: &mut Budget) -> Result<St
     Ok(selector.map_or(StepResult::Deferred { changed: 0 }, |it| StepResult::Keys(it.finish())))
 }
 
-/// Rejects a second change of a key, because a key has only one version per revision.
-fn check_unwritten(batch: &mut Batch, key: &[u8]) -> Result<(), Failure> {
-    let is_deleted = bulk_delete::covers(&batch.written.bulk, key) && get(batch, key)?.is_some();
-    if is_deleted || batch.written.contains(key) { Err(Rejection::DuplicateKey.into()) } else { Ok(()) }
+/// Returns whether the request has deleted a key that it is about to put. Rejects a second put, and below format level 5
+/// any second change.
+fn check_put(batch: &mut Batch, key: &Bytes, budget: &mut Budget) -> Result<bool, Failure> {
+    let is_written = batch.written.contains(key);
+    if !is_written && !bulk_delete::covers(&batch.written.bulk, key) {
+        return Ok(false);
+    }
+    match get(batch, key)? {
+        None if !is_written || budget.is_scaled => Ok(is_written),
+        Some(item) if !is_written => {
+            // The bulk delete will skip the key, so it is deleted now.
+            budget.bulk_bytes = budget.bulk_bytes.saturating_sub(write::size(key, Some(&item.value)));
+            Ok(write::delete(batch, key, Cause::Request)?)
+        }
+        _ => Err(Rejection::DuplicateKey.into()),
+    }
 }
 
 fn put(
@@ -259,13 +274,18 @@ fn put(
     value: Option<&Bytes>,
     lease: Option<u64>,
     previous: bool,
+    budget: &mut Budget,
 ) -> Result<Selected, Failure> {
-    check_unwritten(batch, key)?;
+    let is_deleted = check_put(batch, key, budget)?;
     let old = if previous || value.is_none() || lease.is_none() { get(batch, key)? } else { None };
     let value = value.or(old.as_ref().map(|old| &old.value)).ok_or(Rejection::KeyNotFound)?;
     let lease = lease.or(old.as_ref().map(lease_of)).ok_or(Rejection::KeyNotFound)?;
     let expiry = (lease != 0).then(|| Box::new(Expiry { lease, ..Expiry::default() }));
-    write::put(batch, key, value, expiry, Cause::Request)?;
+    if is_deleted {
+        write::put_deleted(batch, key, value, expiry)?;
+    } else {
+        write::put(batch, key, value, expiry, Cause::Request)?;
+    }
     Ok(Selected { items: old.filter(|_| previous).into_iter().collect(), count: 1, more: false })
 }
 
@@ -276,7 +296,7 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -
         let is_returned = previous && !budget.defers(items_bytes);
         let (item, value_bytes) = stored.load(batch.base(), !is_returned)?;
         let bytes = item.key.len() + value_bytes;
-        if item.mod_revision == batch.state.clock {
+        if item.mod_revision == batch.state.clock && !budget.is_scaled {
             return Err(Rejection::DuplicateKey.into());
         }
         if previous {
@@ -303,10 +323,20 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -
         for stored in found {
             if budget.is_scaled && batch.written.is_large() {
                 let rest = Span { start: stored.key, end: span.end.clone() };
+                // A bulk delete skips the keys that the request has put.
+                let mut own = Vec::new();
                 scan(batch, &rest, |stored| {
-                    budget.bulk_bytes += record(batch, &stored, budget)?;
+                    let bytes = record(batch, &stored, budget)?;
+                    if stored.revision()? == batch.state.clock {
+                        own.push(stored);
+                    } else {
+                        budget.bulk_bytes += bytes;
+                    }
                     Ok(true)
                 })?;
+                for stored in own {
+                    write::delete_any(batch, &stored.key, stored.resolve(batch.base())?)?;
+                }
                 bulk_delete::add_range(batch, &rest.start, &rest.end);
                 break 'keys;
             }
@@ -314,7 +344,7 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -
                 return Err(Rejection::TooLarge.into());
             }
             record(batch, &stored, budget)?;
-            write::delete_version(batch, &stored.key, stored.resolve(batch.base())?, Cause::Request)?;
+            write::delete_any(batch, &stored.key, stored.resolve(batch.base())?)?;
         }
     }
     // If items are missing, the others are too large for the outcome already, so the caller defers the step.

@@ -211,7 +211,7 @@ fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> R
         Op::Grant { ttl_ms } => expiry::grant(batch, context.revision.0, *ttl_ms, context)?,
         Op::Renew { leases } => expiry::renew(batch, leases, context)?,
         Op::Revoke { lease } => expiry::revoke(batch, *lease)?,
-        Op::ExpireDue => expiry::expire_due(batch)?,
+        Op::ExpireDue => expiry::expire_due(batch, None)?,
         Op::Retain { prefix, history_ms } => retained_prefixes::set(&mut batch.state, prefix, *history_ms)?,
         Op::Restore(step) => restore::step(batch, step, context)?,
         Op::AbandonRestore => restore::abandon(batch),

@@ -3,6 +3,7 @@
 use super::*;
 use mareedb_ipc::wire::stable::command::{Item, SCALE_LEVEL};
 use mareedb_ipc::wire::stable::etcd::{ScanPage, ScanQuery, Selection, SortBy, StepResult};
+use mareedb_ipc::wire::stable::expiry::Expiry;
 use mareedb_ipc::wire::stable::local_query::Change;
 use std::collections::BTreeMap;
 
@@ -96,13 +97,19 @@ fn random(mut seed: u64) -> impl FnMut(u64) -> u64 {
     }
 }
 
-fn random_op(next: &mut impl FnMut(u64) -> u64, deleted_max: u64) -> Op {
+fn random_steps(next: &mut impl FnMut(u64) -> u64, deleted_max: u64) -> Vec<Step> {
     let steps = (0..=next(5)).map(|_| match (next(10), next(60)) {
         (0, start) => Step::Delete { span: span(start, start + next(deleted_max)), previous: next(2) == 0 },
         (1, start) => range(span(start, start + next(40))),
         (_, key) => put_bytes(key, next(40), next(2)),
     });
-    op(steps)
+    steps.collect()
+}
+
+/// Removes the puts of keys that are also deleted, which only level 5 allows.
+fn without_overlaps(steps: Vec<Step>) -> Op {
+    let is_deleted = |key| steps.iter().any(|step| matches!(step, Step::Delete { span, .. } if span.contains(key)));
+    op(steps.iter().filter(|step| !matches!(step, Step::Put { key, .. } if is_deleted(&key[..]))).cloned())
 }
 
 const GRANT: EtcdRequest = EtcdRequest::Grant { lease: 1, ttl_ms: 2_000 };
@@ -114,7 +121,7 @@ fn bulk_deletes_have_the_same_effect_as_ordinary_ones() {
     for round in 0..41 {
         let mut ops =
             vec![Op::Etcd(Box::new(GRANT)), op((next(3)..60).step_by(3).map(|key| put_bytes(key, key, key % 2)))];
-        ops.extend((0..4).map(|_| random_op(&mut next, 40)));
+        ops.extend((0..4).map(|_| without_overlaps(random_steps(&mut next, 40))));
         ops.extend((round % 9 == 0).then(|| Op::Etcd(Box::new(EtcdRequest::Revoke { lease: 1, restriction: None }))));
         let [reference, bulk] = spaces.each_mut().map(|space| {
             let (before, outcomes) = (space.revision(), space.run_together(&ops));
@@ -141,7 +148,7 @@ fn counts_lists_and_events_agree_at_every_revision() {
     let mut states: Vec<BTreeMap<Bytes, Item>> = vec![BTreeMap::new(); 2];
     space.request("", GRANT).unwrap();
     for round in 0..400 {
-        space.run("", random_op(&mut next, if round % 50 == 0 { 40 } else { 5 }));
+        space.run("", op(random_steps(&mut next, if round % 50 == 0 { 40 } else { 5 })));
         let newest = space.revision();
         let items = space.scan(scan(all(), newest, u64::MAX, false)).unwrap().page.items;
         states.resize(usize::try_from(newest).unwrap() + 1, items.into_iter().map(|it| (it.key.clone(), it)).collect());
@@ -166,7 +173,71 @@ fn counts_lists_and_events_agree_at_every_revision() {
     }
     for change in space.changes(1) {
         let at = usize::try_from(change.revision.0).unwrap();
-        assert_eq!([change.previous, change.item], [at - 1, at].map(|at| states[at].get(&change.key).cloned()));
+        let [previous, item] = [at - 1, at].map(|at| states[at].get(&change.key).cloned());
+        let is_created = item.as_ref().is_some_and(|item| item.version == 1);
+        assert_eq!([change.previous, change.item], [previous.filter(|_| !is_created), item]);
+    }
+}
+
+/// Executes a step on a map as etcd does, and returns the items that it reads, replaces or deletes.
+fn model_step(keys: &mut BTreeMap<Bytes, Item>, step: &Step, revision: Revision) -> Vec<Item> {
+    match step {
+        Step::Range(selection) => keys.values().filter(|item| selection.span.contains(&item.key)).cloned().collect(),
+        Step::Delete { span, .. } => keys.extract_if(.., |key, _| span.contains(key)).map(|(_, item)| item).collect(),
+        Step::Put { key, value: Some(value), lease: Some(lease), .. } => {
+            let (create_revision, version) = keys.get(key).map_or((revision, 0), |it| (it.create_revision, it.version));
+            let item = Item {
+                key: key.clone(),
+                value: value.clone(),
+                create_revision,
+                mod_revision: revision,
+                version: version + 1,
+                expiry: (*lease != 0).then(|| Box::new(Expiry { lease: *lease, ..Expiry::default() })),
+                by: String::new(),
+            };
+            Vec::from_iter(keys.insert(key.clone(), item))
+        }
+        _ => unreachable!(),
+    }
+}
+
+#[test]
+fn a_request_may_put_and_delete_one_key_in_any_order() {
+    let (mut space, mut next) = (Space::at_level(SCALE_LEVEL), random(3));
+    let mut states = vec![BTreeMap::new(); 2];
+    space.request("", GRANT).unwrap();
+    for round in 0..150 {
+        let mut steps: Vec<_> = (next(3)..12).step_by(3).map(|key| put_bytes(key, next(40), next(2))).collect();
+        for _ in 0..next(4) {
+            let start = next(12);
+            let span = span(start, start + next(12));
+            let step = if next(4) == 0 { range(span) } else { Step::Delete { span, previous: true } };
+            steps.insert(usize::try_from(next(steps.len() as u64 + 1)).unwrap(), step);
+        }
+        let (mut keys, revision) = (states[round + 1].clone(), Revision(round as u64 + 2));
+        let expected: Vec<_> = steps.iter().map(|step| model_step(&mut keys, step, revision)).collect();
+        let Outcome::Done(done) = space.run("", op(steps)) else { panic!() };
+        let [OpResult::Etcd(EtcdResult::Steps(results))] = &done.results[..] else { panic!("{done:?}") };
+        let items = results.iter().map(|(_, it)| if let StepResult::Keys(it) = it { &it.items } else { panic!() });
+        assert!(done.revision == revision && items.eq(&expected), "round {round}");
+
+        let mut watched = states[round + 1].clone();
+        for change in space.changes(revision.0 - 1) {
+            watched.remove(&change.key);
+            watched.extend(change.item.map(|item| (change.key, item)));
+        }
+        assert_eq!(watched, keys, "round {round}");
+        states.push(keys);
+        if round % 30 == 29 {
+            space.request("", EtcdRequest::Compact(Revision(revision.0 - 10))).unwrap();
+            space = space.collect_and_restart();
+            space.store.verify_pairs(ETCD_GROUP).unwrap();
+        }
+        for (at, state) in states.iter().enumerate().skip(1).rev().take(10) {
+            let page = space.scan(scan(all(), at as u64, u64::MAX, false)).unwrap().page;
+            assert!(page.items.iter().eq(state.values()), "round {round}, revision {at}");
+            assert_eq!(space.count(at as u64), Some(state.len() as u64));
+        }
     }
 }
 
@@ -181,6 +252,24 @@ fn values_that_are_not_returned_are_not_read() {
     for revision in [2, 3] {
         let found = space.scan(scan(all(), revision, 5, true)).unwrap();
         assert_eq!((found.page.count, found.value_bytes), (20, vec![5_000; 5]));
+    }
+}
+
+#[test]
+fn a_replay_carries_versions_from_page_to_page_until_it_ends() {
+    let mut space = Space::at_level(SCALE_LEVEL);
+    for bytes in 1..=3 {
+        (0..4).for_each(|key| _ = space.steps([put_bytes(key, bytes, 0)]).unwrap());
+    }
+    let (replica, mut after) = (space.store.replica(ETCD_GROUP).unwrap(), Position::after(Revision(1)));
+    for number in 0..12 {
+        let (until, detail) = (Revision(u64::MAX), Detail::Items { values: true, previous: true });
+        let query = ChangesQuery { after, until, filter: Filter::all(), detail, target_bytes: 1 };
+        let Some(LocalQueryResponse::Changes(page)) = space.query(LocalQueryKind::Changes(query)) else { panic!() };
+        let [Change { item, previous, .. }] = &page.changes[..] else { panic!("{page:?}") };
+        assert_eq!([item, previous].map(|it| it.as_ref().map_or(0, |it| it.value.len())), [number / 4 + 1, number / 4]);
+        assert_eq!(replica.bookmarks.replay.lock().is_some(), number < 11, "page {number}");
+        after = page.upto;
     }
 }
 
@@ -209,6 +298,42 @@ fn a_bulk_delete_needs_no_disk_space_while_it_fits_in_memory() {
     let _full = crate::io::injected::FreeBytes::set(0);
     assert_eq!(space.steps([delete_all()]), Ok(3));
     assert_eq!((space.count(2), space.count(3)), (Some(90), Some(0)));
+}
+
+#[test]
+fn a_larger_bulk_delete_has_no_effect_until_there_is_disk_space() {
+    let mut space = Space::at_level(SCALE_LEVEL);
+    space.steps((0..600).map(|key| put_bytes(key, 1, 0))).unwrap();
+    let (index, full) = (space.index, crate::io::injected::FreeBytes::set(0));
+    let entry = entry_after(index, 1_000, 0, &write(index, index, None, op([delete_all()]).into()));
+    assert!(space.store.apply(ETCD_GROUP, &[entry], index).unwrap_err().is_disk_full());
+    assert_eq!((space.revision(), space.count(2)), (2, Some(600)));
+    drop(full);
+    assert_eq!(space.steps([delete_all()]), Ok(3));
+    assert_eq!((space.count(2), space.count(3)), (Some(600), Some(0)));
+}
+
+/// ETCD-16
+#[test]
+fn a_lease_outlasts_a_lack_of_disk_space_while_others_end() {
+    let mut space = Space::at_level(SCALE_LEVEL);
+    for lease in 1..=2 {
+        space.request("", EtcdRequest::Grant { lease, ttl_ms: 2_000 }).unwrap();
+    }
+    space.steps((0..20).map(|key| put_bytes(key, 1, if key < 19 { 1 } else { 2 }))).unwrap();
+    let history_bytes_max = 5_000;
+    let revoke = EtcdRequest::RevokeWithin { lease: 1, restriction: None, history_bytes_max };
+    assert_eq!(space.request("", revoke), Err(Rejection::TooLarge));
+    let keys_after = |space: &mut Space, seconds| {
+        for _ in 0..seconds {
+            space.apply(1_000, &Command::Tick);
+            space.request("", EtcdRequest::ExpireWithin { history_bytes_max }).unwrap();
+        }
+        space.count(space.revision())
+    };
+    assert_eq!(keys_after(&mut space, 40), Some(19));
+    space.steps([Step::Delete { span: span(0, 10), previous: false }]).unwrap();
+    assert_eq!(keys_after(&mut space, 30), Some(0));
 }
 
 #[test]

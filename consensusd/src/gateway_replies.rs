@@ -4,6 +4,7 @@
 //! Therefore, once its `Hello` arrives, no replies are sent to earlier calls.
 
 use bytes::Bytes;
+use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::bft::Attested;
 use mareedb_ipc::wire::gateway::{FromConsensus, WriteSteps};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
@@ -74,7 +75,12 @@ impl GatewayReplies {
         }
     }
 
-    /// Replies to `ReadIndex`.
+    /// Replies to `Ticket`.
+    pub fn ticket(&self, call: Call, result: Result<Revision, ConsensusError>) {
+        let _ = self.send_reply(call, &FromConsensus::Ticket { call: call.number, result });
+    }
+
+    /// Replies to `ReadIndex` and `Close`.
     pub fn read_index(&self, call: Call, result: Result<u64, ConsensusError>) {
         let number = call.number;
         // Replies of a few bytes always fit.

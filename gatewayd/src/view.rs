@@ -30,12 +30,17 @@ pub(crate) fn count_voters(
     (voters().filter(|(_, node, _)| view.member(*node).is_some_and(&predicate)).count(), quorum)
 }
 
-/// Returns whether a partition has no leader, and too few online voters to elect one.
-pub(crate) fn has_lost_majority(view: &ClusterView, group: &GroupView) -> bool {
-    group.leader.is_none() && group.partition.is_some() && {
+/// Returns whether a group has no leader, and too few online voters to elect one.
+pub(crate) fn cannot_elect(view: &ClusterView, group: &GroupView) -> bool {
+    group.leader.is_none() && {
         let (online, quorum) = count_voters(view, group, |member| member.online);
         online < quorum
     }
+}
+
+/// Returns whether a group is a partition with a metadata record that [cannot elect](cannot_elect) a leader.
+pub(crate) fn has_lost_majority(view: &ClusterView, group: &GroupView) -> bool {
+    group.partition.is_some() && cannot_elect(view, group)
 }
 
 /// Returns whether a node last reported its replica as quarantined.

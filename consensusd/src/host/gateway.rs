@@ -1,4 +1,4 @@
-//! Handles calls from gatewayd: proposals, read index requests and leadership transfers.
+//! Handles calls from gatewayd: proposals, read indexes, tickets and leadership transfers.
 
 use super::leadership::Drain;
 use super::{BATCH, Host};
@@ -49,6 +49,21 @@ impl Host {
                     let call = self.replies.call(call);
                     match self.group_mut(group).filter(|_| serves) {
                         Some(group) => group.read_index(call),
+                        None => self.replies.read_index(call, Err(ConsensusError::NotReady)),
+                    }
+                }
+                ToConsensus::Ticket { call, above, follows_clock } => {
+                    let (call, replies, tickets) =
+                        (self.replies.call(call), self.replies.clone(), self.tickets.clone());
+                    let above = if follows_clock { above.max(self.clock.revision()) } else { above };
+                    rt::spawn(async move { replies.ticket(call, tickets.take(above).await) });
+                }
+                ToConsensus::Close { call, group, revision } => {
+                    let call = self.replies.call(call);
+                    // Until a partition uses tickets, its next leader could write below the revision.
+                    let uses_tickets = self.partitions.state(group).is_some_and(|state| state.ticket_clock.is_some());
+                    match self.groups.get(group).filter(|_| serves && uses_tickets) {
+                        Some(replica) => replica.close_revision(call, revision),
                         None => self.replies.read_index(call, Err(ConsensusError::NotReady)),
                     }
                 }

@@ -32,6 +32,7 @@ pub use rings::Channels;
 use crate::clock::{Clock, HybridClock};
 use crate::gateway_replies::GatewayReplies;
 use crate::group::Group;
+use crate::replica::tickets::Tickets;
 use crate::replica::{Replica, SnapshotSources};
 use crate::rpc::PeerRpc;
 use crate::rpc::command_limit::CommandLimit;
@@ -78,6 +79,7 @@ pub struct Host {
     replies: Arc<GatewayReplies>,
     rpc: Arc<PeerRpc>,
     clock: Arc<dyn Clock>,
+    tickets: Tickets,
     events: Tasks<Event>,
     recovery: Recovery,
     cluster: Cluster,
@@ -137,6 +139,7 @@ impl Host {
             rings,
             link,
             replies,
+            tickets: Tickets::new(rpc.clone()),
             rpc,
             clock: Arc::new(clock),
             events: Tasks::new(wake),
@@ -236,6 +239,11 @@ impl Host {
         }
         if self.tamperlock.quarantine(replica.group()).is_some() {
             replica.update_accept_policy(|intake| intake.snapshots = SnapshotSources::None);
+        }
+        if replica.group().is_meta() {
+            self.tickets.set_meta(replica.clone());
+        } else if !replica.group().is_etcd() {
+            replica.proposals().set_tickets(self.tickets.clone());
         }
         self.tamperlock.poll_chain_now(replica.group());
         self.partitions.read_now();

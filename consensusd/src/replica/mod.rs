@@ -8,7 +8,9 @@ pub mod leader_hint;
 pub mod proposals;
 pub mod read_index;
 mod requests;
+mod rounds;
 pub mod start;
+pub mod tickets;
 pub mod write_trace;
 
 use crate::clock::Clock;
@@ -30,7 +32,7 @@ use mareedb_ipc::wire::stable::command::Rules;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::storage::StorageRequest;
-use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId};
+use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId, Revision};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use parking_lot::Mutex;
 use proposals::{FirstEntry, Proposals};
@@ -39,6 +41,7 @@ use start::Started;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use tickets::issuer::Issuer;
 use tokio::sync::Semaphore;
 
 /// How long the founder of a new cluster has to become the first leader, as a multiple of the maximum election timeout.
@@ -60,6 +63,7 @@ struct Shared {
     rpc: Arc<PeerRpc>,
     proposals: Proposals,
     reads: Reads,
+    issuer: Issuer,
     streams: Mutex<BTreeMap<ReplicaId, IncomingStream>>,
     /// Held while the first chunk of a snapshot is written and while a complete snapshot is installed.
     installing: tokio::sync::Mutex<()>,
@@ -138,6 +142,7 @@ impl Replica {
                 FirstEntry { node, rules: Mutex::new(rules), election_cause: election_cause.clone() },
             ),
             reads: Reads::new(started.raft.clone(), started.route, started.rpc.clone(), replies),
+            issuer: Issuer::default(),
             route: started.route,
             range: started.range,
             raft: started.raft,
@@ -307,6 +312,19 @@ impl Replica {
     /// Returns an error if this replica is not the leader or no majority responds.
     pub async fn confirmed_index(&self) -> Result<u64, ConsensusError> {
         self.0.reads.index().await
+    }
+
+    /// PART-10: closes a revision, and replies with a read index that covers every write up to it. The leadership is
+    /// confirmed after the floor is raised, so a later leader requests its tickets after the revision was issued.
+    pub fn close_revision(&self, call: Call, revision: Revision) {
+        let me = self.clone();
+        rt::spawn(async move {
+            let (_, timeout) = me.raft().election_timeout();
+            match rt::timeout(timeout, me.proposals().floor().close(revision)).await {
+                Ok(()) => me.0.reads.add(call),
+                Err(_) => me.0.reads.reject(call, ConsensusError::NoQuorum),
+            }
+        });
     }
 
     /// Campaigns in a new group as soon as a majority has started, so that its keys are not unavailable for an election

@@ -6,6 +6,8 @@
 //! here, and further commands are rejected with `Overloaded`.
 
 use super::election_cause::ElectionCause;
+use super::tickets::Tickets;
+use super::tickets::floor::{Floor, StampedBatch};
 use super::write_trace::{Slowest, WriteTracer};
 use crate::clock::Clock;
 use crate::gateway_replies::{Call, GatewayReplies};
@@ -18,13 +20,16 @@ use crate::storage::log_link::LogLink;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use mareedb_ipc::wire::stable::command::{Command, Outcome, Rules, SessionRef, Stamp, Txn, encode_command};
+use mareedb_ipc::wire::stable::command::{
+    Command, Outcome, Rules, SessionRef, Stamp, Txn, encode_command, needed_ticket,
+};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
+use mareedb_ipc::wire::stable::ticket::{Ticket, ticket_after};
 use mareedb_ipc::wire::{NodeId, RandomId, decode};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
@@ -61,6 +66,12 @@ struct Shared {
     /// The unreported limit that the last warning was about. Used to suppress repeated warnings.
     warned_of: Mutex<Option<LimitSource>>,
     slowest: Arc<Slowest>,
+    /// Set in the partitions of the native key space.
+    tickets: OnceLock<Tickets>,
+    floor: Arc<Floor>,
+    /// Held from the request for a ticket until its entries are proposed, so that no other batch raises the clock above
+    /// the ticket meanwhile.
+    stamping: tokio::sync::Mutex<()>,
 }
 
 /// The content of a leader's first entry in its term.
@@ -143,7 +154,30 @@ impl Proposals {
             queue_changed: Notify::new(),
             warned_of: Mutex::default(),
             slowest: Arc::default(),
+            tickets: OnceLock::new(),
+            floor: Arc::default(),
+            stamping: tokio::sync::Mutex::default(),
         }))
+    }
+
+    /// Makes this group's writes take tickets as soon as the keys are split.
+    pub fn set_tickets(&self, tickets: Tickets) {
+        self.0.tickets.get_or_init(|| tickets);
+    }
+
+    pub(super) fn floor(&self) -> &Floor {
+        &self.0.floor
+    }
+
+    /// PART-6: takes a ticket for commands that have already arrived. It follows this node's clock.
+    async fn take_ticket(&self, tickets: &Tickets) -> Result<(Ticket, StampedBatch), ConsensusError> {
+        let term = self.leading_term().ok_or(ConsensusError::NotLeader { leader: None })?;
+        let batch = self.0.floor.stamp(tickets.take(self.0.clock.revision()).await?);
+        // DET-1: a new term has to start with its first entry.
+        if self.leading_term() != Some(term) {
+            return Err(ConsensusError::NotLeader { leader: None });
+        }
+        Ok((Ticket { revision: batch.revision, term }, batch))
     }
 
     /// Queues the commands received in one wake-up. Each call gets exactly one reply.
@@ -291,8 +325,39 @@ impl Proposals {
         if !self.write_first_entry().await {
             return Err(ConsensusError::NotLeader { leader: None });
         }
+        self.execute_stamped(command, None, now).await
+    }
+
+    /// Like [`Proposals::execute`], but with a ticket. The command takes effect only if the tickets have overtaken the
+    /// group's clock, which must hold before a partition starts to take its revisions from them.
+    ///
+    /// # Errors
+    /// See [`Proposals::write`]. After `NotReady`, another attempt gets a higher ticket.
+    pub async fn execute_with_ticket(&self, command: &Command) -> Result<Outcome, ConsensusError> {
+        let (now, tickets) = (rt::now(), self.0.tickets.get().ok_or(ConsensusError::NotReady)?);
+        if !self.write_first_entry().await {
+            return Err(ConsensusError::NotLeader { leader: None });
+        }
+        let _stamping = self.0.stamping.lock().await;
+        let (ticket, _batch) = self.take_ticket(tickets).await?;
+        match self.execute_stamped(command, Some(ticket), now).await? {
+            Outcome::NeedsTicket { above } => {
+                // Leave room for the writes that precede the next attempt.
+                tickets.exceed(ticket_after(above));
+                Err(ConsensusError::NotReady)
+            }
+            outcome => Ok(outcome),
+        }
+    }
+
+    async fn execute_stamped(
+        &self,
+        command: &Command,
+        ticket: Option<Ticket>,
+        now: Instant,
+    ) -> Result<Outcome, ConsensusError> {
         let stamp = Stamp { revision: self.0.clock.revision(), elapsed_ms: self.take_elapsed_ms(now) };
-        let stamped = stamp.prepend_to(&encode_command(command));
+        let stamped = stamp.prepend_with(ticket, &encode_command(command));
         let proposed = self.0.raft.propose_all(std::iter::once(stamped)).await;
         let mut results = proposed.map_err(|_| ConsensusError::Uncertain)?;
         let proposed = results.next().await.ok_or(ConsensusError::Uncertain)?;
@@ -401,6 +466,14 @@ impl Proposals {
             self.reject(batch, &ConsensusError::NotLeader { leader: None });
             return;
         }
+        let _stamping = me.stamping.lock().await;
+        let (ticket, stamped_batch) = match me.tickets.get().filter(|tickets| tickets.are_in_use()) {
+            None => (None, None),
+            Some(tickets) => match self.take_ticket(tickets).await {
+                Ok((ticket, batch)) => (Some(ticket), Some(batch)),
+                Err(error) => return self.reject(batch, &error),
+            },
+        };
         // ONCE-2: the client of an expired command may have given up and written a newer value. Commands that pass this
         // check are appended before any that arrive later.
         let in_time = |proposal: &Proposal| !proposal.deadline.has_passed() || failpoint(Failpoint::LateProposed);
@@ -414,7 +487,7 @@ impl Proposals {
         let mut elapsed_ms = self.take_elapsed_ms(now);
         let stamped = commands.into_iter().map(|command| {
             let stamp = Stamp { revision: me.clock.revision(), elapsed_ms: std::mem::take(&mut elapsed_ms) };
-            stamp.prepend_to(&command)
+            stamp.prepend_with(ticket, &command)
         });
         match me.raft.propose_all(stamped).await {
             Ok(results) => {
@@ -422,7 +495,10 @@ impl Proposals {
                 me.queue.lock().proposed += count;
                 let steps = WriteTracer::new(me.raft.clone(), me.slowest.clone());
                 rt::spawn(async move {
+                    let tickets = me.tickets.get().cloned();
+                    let results = results.map(move |proposed| retry_with_ticket(tickets.as_ref(), proposed)).boxed();
                     reply_to_all(&me.replies, calls, results, steps).await;
+                    drop(stamped_batch);
                     me.queue.lock().proposed -= count;
                     me.queue_changed.notify_waiters();
                     drop(permit);
@@ -436,6 +512,15 @@ impl Proposals {
             }
         }
     }
+}
+
+/// Turns the outcome of a command that lacked a suitable ticket into a rejection, after which gatewayd retries it.
+fn retry_with_ticket(tickets: Option<&Tickets>, proposed: Proposed) -> Proposed {
+    let Some((tickets, above)) = tickets.zip(proposed.result.as_deref().ok().and_then(needed_ticket)) else {
+        return proposed;
+    };
+    tickets.on_partition_clock(above);
+    Proposed { result: Err(ConsensusError::NotReady), ..proposed }
 }
 
 async fn reply_to_all(

@@ -1,33 +1,24 @@
 //! Read indexes for linearizable reads. One round of requests to the voters serves all calls that were waiting when it
 //! started (LIN-1). Reads never rely on a lease or on responses to appends (RAFT-4).
 
+use super::rounds::Rounds;
 use crate::gateway_replies::{Call, GatewayReplies};
 use crate::messages::raft::VoteRequest;
 use crate::raft::Raft;
 use crate::rpc::PeerRpc;
 use crate::rpc::frame::{Request, Response, Route};
 use crate::rt;
-use futures::future::{BoxFuture, select};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use mareedb_ipc::wire::ReplicaId;
 use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
+use mareedb_ipc::wire::{LogPosition, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::Notify;
 
-/// The delay after which a new round starts even if another is in flight. Without overlapping rounds, a read would wait
-/// for two round trips to distant voters.
-const OVERLAP: Duration = Duration::from_micros(500);
-/// The same delay if all nodes are close. A slow round then indicates busy CPUs, to which more rounds would only add.
-const NEAR_OVERLAP: Duration = Duration::from_millis(4);
-/// The maximum number of concurrent rounds.
-const ROUNDS_MAX: usize = 16;
 /// For this long after a round that queried all voters, rounds start with only the majority that responded first.
 const FASTEST_VALID: Duration = Duration::from_millis(50);
 /// The delay after which such a round queries the other voters too.
@@ -35,29 +26,12 @@ const HEDGE_DELAY: Duration = Duration::from_millis(5);
 /// The delay before retrying an unreachable voter.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// A read index or an error.
-type IndexResult = Result<u64, ConsensusError>;
-
 /// Serves a group's read index requests. Clones share the same queue.
 #[derive(Clone)]
-pub struct Reads(Arc<Shared>);
-
-struct Shared {
-    /// Starts a round.
-    round: Box<dyn Fn() -> BoxFuture<'static, IndexResult> + Send + Sync>,
-    /// Returns the delay between overlapping rounds.
-    overlap: Box<dyn Fn() -> Duration + Send + Sync>,
+pub struct Reads {
+    /// Each round returns a read index, with the term in which this replica was confirmed as the leader.
+    rounds: Rounds<LogPosition>,
     replies: Arc<GatewayReplies>,
-    queue: Mutex<Queue>,
-    /// Notified whenever a call is queued.
-    queued: Notify,
-}
-
-#[derive(Default)]
-struct Queue {
-    waiting: Vec<Call>,
-    /// Whether a task is serving the queue.
-    running: bool,
 }
 
 impl Reads {
@@ -68,76 +42,31 @@ impl Reads {
             let voters = voters.clone();
             async move { voters.index().await }.boxed()
         };
-        Reads::with_round(round, move || if rpc.has_distant_peer() { OVERLAP } else { NEAR_OVERLAP }, replies)
+        Reads { rounds: Rounds::new(rpc, round), replies }
     }
 
-    fn with_round(
-        round: impl Fn() -> BoxFuture<'static, IndexResult> + Send + Sync + 'static,
-        overlap: impl Fn() -> Duration + Send + Sync + 'static,
-        replies: Arc<GatewayReplies>,
-    ) -> Reads {
-        Reads(Arc::new(Shared {
-            round: Box::new(round),
-            overlap: Box::new(overlap),
-            replies,
-            queue: Mutex::default(),
-            queued: Notify::new(),
-        }))
-    }
-
-    /// Queues a call. A call that arrives during a round waits for the next one, because the current round may have
-    /// started before a write that the caller has observed.
+    /// Queues a call for the next round.
     pub fn add(&self, call: Call) {
-        let mut queue = self.0.queue.lock();
-        queue.waiting.push(call);
-        if std::mem::replace(&mut queue.running, true) {
-            self.0.queued.notify_one();
-        } else {
-            let me = self.clone();
-            rt::spawn(async move { me.run().await });
-        }
+        let replies = self.replies.clone();
+        self.rounds.add(move |result| replies.read_index(call, result.map(|at| at.index)));
     }
 
-    async fn run(&self) {
-        let mut rounds = FuturesUnordered::new();
-        loop {
-            let calls = {
-                let mut queue = self.0.queue.lock();
-                if queue.waiting.is_empty() && rounds.is_empty() {
-                    queue.running = false;
-                    return;
-                }
-                std::mem::take(&mut queue.waiting)
-            };
-            if !calls.is_empty() {
-                rounds.push(self.serve(calls));
-            }
-            let next = rt::now() + (self.0.overlap)();
-            if rounds.len() == ROUNDS_MAX {
-                rounds.next().await;
-                continue;
-            }
-            let more = pin!(async {
-                self.0.queued.notified().await;
-                rt::sleep_until(next).await;
-            });
-            select(rounds.next(), more).await;
-        }
+    /// Rejects a call without a round.
+    pub(super) fn reject(&self, call: Call, error: ConsensusError) {
+        self.replies.read_index(call, Err(error));
     }
 
-    async fn serve(&self, calls: Vec<Call>) {
-        let result = self.index().await;
-        for call in calls {
-            self.0.replies.read_index(call, result.clone());
-        }
+    /// Waits for the next round, and returns its read index and term.
+    pub(super) async fn confirm(&self) -> Result<LogPosition, ConsensusError> {
+        self.rounds.next().await
     }
 
     /// Obtains a read index in a dedicated round.
     ///
     /// # Errors
     /// Returns an error if this replica is not the leader or no majority responds.
-    pub async fn index(&self) -> IndexResult {
-        (self.0.round)().await
+    pub async fn index(&self) -> Result<u64, ConsensusError> {
+        Ok(self.rounds.dedicated().await?.index)
     }
 }
 
@@ -162,7 +91,7 @@ impl Voters {
     }
 
     /// Runs one round and returns the read index.
-    async fn index(&self) -> IndexResult {
+    async fn index(&self) -> Result<LogPosition, ConsensusError> {
         let raft = &self.raft;
         if !raft.is_leader() {
             return Err(ConsensusError::NotLeader { leader: raft.leader_node() });
@@ -171,7 +100,7 @@ impl Voters {
         if !failpoint(Failpoint::LeaseReads) && !failpoint(Failpoint::OldAnswersConfirm) {
             self.confirm_leadership(at.term).await?;
         }
-        Ok(at.index)
+        Ok(at)
     }
 
     /// RAFT-4: confirms that a majority, queried after the reads started, has not voted in a later term. A later leader
@@ -241,6 +170,7 @@ impl Voters {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replica::rounds::{OVERLAP, ROUNDS_MAX};
     use mareedb_ipc::testing::NodeInProcess;
     use mareedb_ipc::wire::gateway::FromConsensus;
     use mareedb_ipc::{Channel, Outbox, Role};
@@ -275,9 +205,9 @@ mod tests {
         let round = move || {
             let (index_sender, index) = oneshot::channel();
             started.send(index_sender).unwrap();
-            async { Ok(index.await.unwrap()) }.boxed()
+            async { Ok(LogPosition { term: 1, index: index.await.unwrap() }) }.boxed()
         };
-        let reads = Reads::with_round(round, || OVERLAP, replies.clone());
+        let reads = Reads { rounds: Rounds::with_overlap(round, || OVERLAP), replies: replies.clone() };
         // Each call arrives while the earlier rounds are in flight. The last one arrives when the round limit is
         // reached.
         let mut in_flight = Vec::new();

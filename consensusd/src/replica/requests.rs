@@ -238,6 +238,9 @@ impl Replica {
                 Err("the request is only valid on an append stream".into())
             }
             Request::Members { since, to } => self.change_members(since, to).await.map(|()| Response::Accepted),
+            Request::Ticket { above } => {
+                self.issue_ticket(above).await.map(Response::Ticket).map_err(|error| error.to_string())
+            }
             Request::Chain(_) | Request::Attest(_) => Err("not a Raft request".into()),
         }
     }

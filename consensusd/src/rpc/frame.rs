@@ -12,7 +12,7 @@ use crate::messages::raft::{
 use crate::messages::tamperlock::{ChainRequest, ChainResponse};
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
-use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Vote};
+use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision, Vote};
 use serde::{Deserialize, Serialize};
 
 /// A message from one node's consensusd to another's.
@@ -192,6 +192,11 @@ pub enum Request {
         /// latest configuration.
         to: Option<Membership>,
     },
+    /// Requests a ticket from the meta group's leader (ADR 55). Added in format level 5.
+    Ticket {
+        /// A revision that the ticket must exceed.
+        above: Revision,
+    },
 }
 
 /// A response to a request.
@@ -235,4 +240,6 @@ pub enum Response {
     Chain(ChainResponse),
     /// The response to `Attest`.
     Attest(attest::AttestResponse),
+    /// The response to `Ticket`.
+    Ticket(Revision),
 }

@@ -284,6 +284,7 @@ fn receive_client_messages(node: usize, port: &mut Port, shared: &Shared) {
             }
             FromConsensus::Proposed { call, .. }
             | FromConsensus::ReadIndex { call, .. }
+            | FromConsensus::Ticket { call, .. }
             | FromConsensus::Admin { call, .. }
             | FromConsensus::Attested { call, .. }
             | FromConsensus::Members { call, .. } => *call,

@@ -202,6 +202,7 @@ fn keys_of(op: &Op) -> [Option<(Keys<'_>, bool)>; 2] {
         | Op::Restore(_)
         | Op::AdoptLease { .. }
         | Op::ExpireLeases { .. }
+        | Op::SharedLease(_)
         | Op::AbandonRestore => return [None, None],
         // `Requirement::etcd_uses` lists these keys.
         Op::Etcd(_) => return [None, None],

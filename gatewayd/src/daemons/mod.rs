@@ -16,7 +16,7 @@ use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryError, LocalQ
 use mareedb_ipc::wire::stable::members::{MembersError, MembersErrorKind, MembersReply, MembersRequest};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
 use mareedb_ipc::wire::view::ClusterView;
-use mareedb_ipc::wire::{GroupId, NodeId, RandomId, decode};
+use mareedb_ipc::wire::{GroupId, NodeId, RandomId, Revision, decode};
 use mareedb_ipc::{HistogramSnapshot, Outbox, PushError, StatusPageReader};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -146,6 +146,7 @@ fn send_task_call<M: Serialize, T>(
 enum ConsensusReply {
     Proposed(ProposalResult),
     Index(Result<u64, ConsensusError>),
+    Ticket(Result<Revision, ConsensusError>),
     Admin(Result<String, ConsensusError>),
     Members(MembersReply),
     Chain(Result<Box<ChainReply>, ChainError>),
@@ -281,9 +282,31 @@ impl Calls {
     /// # Errors
     /// See [`ConsensusError`].
     pub async fn read_index(&self, group: GroupId) -> Result<u64, ConsensusError> {
-        let response = self.call_consensus(|call| ToConsensus::ReadIndex { call, group });
-        match response.await? {
+        self.call_for_index(|call| ToConsensus::ReadIndex { call, group }).await
+    }
+
+    /// Closes a revision in a partition that this node leads, and returns a read index that covers it.
+    ///
+    /// # Errors
+    /// See [`ConsensusError`].
+    pub async fn close(&self, group: GroupId, revision: Revision) -> Result<u64, ConsensusError> {
+        self.call_for_index(|call| ToConsensus::Close { call, group, revision }).await
+    }
+
+    async fn call_for_index(&self, make: impl FnOnce(u64) -> ToConsensus) -> Result<u64, ConsensusError> {
+        match self.call_consensus(make).await? {
             (ConsensusReply::Index(result), _) => result,
+            _ => Err(ConsensusError::NotReady),
+        }
+    }
+
+    /// Requests a new ticket. See [`ToConsensus::Ticket`].
+    ///
+    /// # Errors
+    /// See [`ConsensusError`].
+    pub async fn ticket(&self, above: Revision, follows_clock: bool) -> Result<Revision, ConsensusError> {
+        match self.call_consensus(|call| ToConsensus::Ticket { call, above, follows_clock }).await? {
+            (ConsensusReply::Ticket(result), _) => result,
             _ => Err(ConsensusError::NotReady),
         }
     }
@@ -435,6 +458,9 @@ impl Calls {
             }
             FromConsensus::ReadIndex { call, result } => {
                 self.complete(call, ConsensusReply::Index(result));
+            }
+            FromConsensus::Ticket { call, result } => {
+                self.complete(call, ConsensusReply::Ticket(result));
             }
             FromConsensus::Admin { call, result } => {
                 self.complete(call, ConsensusReply::Admin(result));

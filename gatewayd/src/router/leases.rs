@@ -15,6 +15,7 @@ use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{Item, Op, Txn};
 use mareedb_ipc::wire::stable::expiry::KeyLifetime;
 use mareedb_ipc::wire::stable::local_query::{LeaseStatus, LocalQueryKind, LocalQueryResponse};
+use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -231,7 +232,8 @@ impl Router {
     /// Returns the items of a lease that match `is_wanted`, without their values. Each partition is read until it has
     /// yielded `limit` items. `deadline` is called for each page.
     ///
-    /// PART-9: only partitions whose range `matters` are read. An expiry changes no key outside its own partition.
+    /// PART-9: only partitions that may have keys of the lease, and whose range `matters`, are read. An expiry changes
+    /// no key outside its own partition.
     pub(crate) async fn lease_items(
         &self,
         lease: u64,
@@ -246,7 +248,8 @@ impl Router {
             let items = self.lease_items_in(partition, lease, &is_wanted, limit, fresh, &deadline);
             async move { if matters { items.await } else { Ok(Vec::new()) } }
         };
-        Ok(self.for_each_partition(&[Default::default()], deadline(), read).await?.concat())
+        let ranges = self.ranges_of_lease(lease, fresh, deadline()).await?;
+        Ok(self.for_each_partition(&ranges, deadline(), read).await?.concat())
     }
 
     /// Reads one partition's share of [`Router::lease_items`].
@@ -288,7 +291,13 @@ impl Router {
                 .is_some_and(|first| first.id == lease)
             {
                 let adopt = |partition: PartitionRef| async move {
-                    self.write_in(&partition, "grant", Op::AdoptLease { lease }, deadline).await
+                    // The first partition may know a higher format level than this node's view.
+                    match self.uses_tickets()
+                        || self.replica_status(ReadConsistency::Linearizable, deadline).await?.level >= TICKET_LEVEL
+                    {
+                        true => self.share_lease(lease, &partition, deadline).await,
+                        false => self.write_in(&partition, "grant", Op::AdoptLease { lease }, deadline).await.map(drop),
+                    }
                 };
                 self.for_each_partition(&[(key.clone(), next_key(key))], deadline, adopt).await.map_err(|error| {
                     match error.code {
@@ -317,7 +326,7 @@ impl Router {
 }
 
 /// Returns the leases to which a transaction attaches keys.
-fn leases_of(txn: &Txn) -> BTreeSet<u64> {
+pub(super) fn leases_of(txn: &Txn) -> BTreeSet<u64> {
     let life = |op: &Op| match op {
         Op::PutExpiring { lifetime: life, .. } => Some(*life),
         Op::Take(take) => take.to.as_ref()?.lifetime,

@@ -16,10 +16,13 @@ mod outage;
 mod partitions;
 mod policy;
 mod read;
+mod read_closed;
 mod read_index;
 mod scan;
 pub mod session;
+mod shared_leases;
 mod staleness;
+mod tickets;
 pub(crate) mod trace;
 mod write;
 
@@ -30,7 +33,9 @@ pub(crate) use etcd::ReadFrom;
 pub(crate) use local_query::unexpected_response;
 pub(crate) use metadata::if_metadata_is_known;
 pub(crate) use partitions::{PartitionRef, is_outdated, outdated};
+pub(crate) use scan::RangePage;
 pub use staleness::Freshness;
+pub(crate) use tickets::{Closed, TicketTime};
 
 use crate::daemons::Calls;
 use crate::limits::admission::{Admission, Kind, Slot};
@@ -109,6 +114,7 @@ pub struct Router {
     pub(crate) disk_space: disk_space::DiskSpace,
     /// The highest revision that any partition has reported to this node.
     highest_seen: std::sync::atomic::AtomicU64,
+    tickets: tickets::Tickets,
     pub(crate) checked_leases: crate::auth::CheckedLeases,
 }
 
@@ -191,6 +197,7 @@ impl Router {
             audit: crate::auth::audit::Audit::new(&config),
             disk_space: disk_space::DiskSpace::default(),
             highest_seen: 0.into(),
+            tickets: tickets::Tickets::default(),
             checked_leases: crate::auth::CheckedLeases::default(),
             config,
             metrics: crate::telemetry::metrics::Metrics::default(),

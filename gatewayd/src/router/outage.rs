@@ -1,9 +1,9 @@
 //! Keeps the outage of one partition from affecting requests for the others (PART-9).
 
 use super::{AttemptError, Router};
-use crate::view::has_lost_majority;
+use crate::view::{cannot_elect, has_lost_majority};
 use mareedb_ipc::planted;
-use mareedb_ipc::wire::GroupId;
+use mareedb_ipc::wire::{GroupId, META_GROUP};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -53,12 +53,17 @@ impl Drop for LeaderWait<'_> {
 }
 
 impl Router {
-    /// Whether a partition of `[start, end)` has lost its majority.
+    /// Whether a group that `[start, end)` depends on has lost its majority: one of its partitions, or the meta group if
+    /// that issues their tickets.
     pub(crate) fn has_outage(&self, start: &[u8], end: &[u8]) -> bool {
-        self.view().is_some_and(|view| view.partitions_of(start, end).iter().any(|it| has_lost_majority(&view, it)))
+        self.view().is_some_and(|view| {
+            let meta = view.group(META_GROUP).filter(|_| self.uses_tickets());
+            view.partitions_of(start, end).iter().any(|it| has_lost_majority(&view, it))
+                || meta.is_some_and(|meta| cannot_elect(&view, meta))
+        })
     }
 
-    /// Runs `work`, but returns `None` as soon as a partition of `[start, end)` has lost its majority.
+    /// Runs `work`, but returns `None` as soon as `[start, end)` has an [outage](Router::has_outage).
     pub(crate) async fn unless_outage<T>(&self, start: &[u8], end: &[u8], work: impl Future<Output = T>) -> Option<T> {
         let (mut views, mut work) = (self.calls.watch_view(), std::pin::pin!(work));
         while !self.has_outage(start, end) {
@@ -72,7 +77,7 @@ impl Router {
     }
 
     /// Like [`Router::lacks_data`], but ignores the quarantine of other partitions.
-    pub(super) fn lacks_data_of(&self, group: GroupId) -> bool {
+    pub(crate) fn lacks_data_of(&self, group: GroupId) -> bool {
         self.lacks_data()
             && self.view().is_none_or(|view| {
                 let partition = view.partitions().iter().find(|it| it.id == group).and_then(|it| it.partition.as_ref());

@@ -1,20 +1,15 @@
-//! Operations across partitions: finding the partitions of a range, querying each of them, and advancing their clocks
-//! to a common revision.
+//! Operations across partitions: finding the partitions of a range, querying each of them, and bringing them to a
+//! common revision. That takes a ticket (`tickets`) or, below format level 5, a log entry that advances the clock.
 
 use super::errors::outcome_error;
-use super::scan::merge;
-use super::{AttemptError, Authorized, Freshness, RETRY_DELAY, Router, unexpected_response};
+use super::{AttemptError, RETRY_DELAY, Router, TicketTime, unexpected_response};
 use crate::auth::ReadConsistency;
-use crate::limits::admission::Kind;
-use crate::limits::responses::{ResponseKind, no_capacity};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::try_join_all;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::planted;
-use mareedb_ipc::wire::selector::item_bytes;
-use mareedb_ipc::wire::stable::command::{Command, Order, Outcome, encode_command};
-use mareedb_ipc::wire::stable::forwarded::{Query, ReadResponse, Sorted};
+use mareedb_ipc::wire::stable::command::{Command, Outcome, encode_command};
 use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse, ReplicaStatus};
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::view::GroupView;
@@ -124,8 +119,8 @@ impl Router {
         }
     }
 
-    /// PART-6: records a revision that a partition has issued. Later writes through this node get higher revisions in
-    /// any partition.
+    /// Records a revision that has been issued. Even without tickets, later writes through this node get higher
+    /// revisions in any partition.
     pub(crate) fn observe_revision(&self, revision: Revision) {
         if revision > self.highest_seen() {
             self.highest_seen.fetch_max(revision.0, Ordering::Relaxed);
@@ -174,12 +169,11 @@ impl Router {
         ranges: &[(Bytes, Bytes)],
         deadline: Instant,
     ) -> Result<Revision, ApiError> {
-        let clocks = self.clocks(ranges, ReadConsistency::Linearizable, deadline).await?;
-        // While this file exists, the oldest clock is used. This verifies that tests detect the resulting anomalies.
-        #[cfg(feature = "faults")]
-        if std::path::Path::new(&self.config.server.data_dir).join("scans-unsynchronized").exists() {
-            return Ok(clocks.into_iter().min().unwrap_or_default());
+        if self.uses_tickets() {
+            let ticket = self.take_ticket_for(ranges, deadline).await?;
+            return self.advance_all(ranges, ticket, deadline).await.map(|()| ticket);
         }
+        let clocks = self.clocks(ranges, ReadConsistency::Linearizable, deadline).await?;
         let newest = clocks.iter().copied().max().unwrap_or_default();
         // MEM-6: a single partition has reached this revision, even if its local replica has restarted and is behind.
         // It may also have replicas of an earlier release, which cannot decode the command that advances a clock.
@@ -189,17 +183,25 @@ impl Router {
         Ok(newest)
     }
 
-    /// Advances the clocks of the partitions of these ranges to a revision that has been issued.
+    /// Ensures that no later write to these ranges gets a revision up to `revision`, which must have been issued.
     pub(crate) async fn advance_all(
         &self,
         ranges: &[(Bytes, Bytes)],
         revision: Revision,
         deadline: Instant,
     ) -> Result<(), ApiError> {
+        let uses_tickets = self.uses_tickets();
+        if uses_tickets {
+            self.cover_with_ticket(revision, deadline).await?;
+        }
         let reach = |partition: PartitionRef| async move {
             if self.status_of(&partition, ReadConsistency::Local, deadline).await?.revision < revision {
-                self.advance(partition.group, revision, deadline).await?;
-                // Detect a split before the advance, which would have left its child with an earlier clock.
+                if uses_tickets {
+                    self.close(partition.group, revision, deadline).await?;
+                } else {
+                    self.advance(partition.group, revision, deadline).await?;
+                }
+                // Detect an earlier split, whose child has not been reached.
                 self.status_of(&partition, ReadConsistency::Linearizable, deadline).await?;
             }
             Ok(())
@@ -210,6 +212,11 @@ impl Router {
     /// Returns whether any partition has reached a revision. Clocks must never be advanced to a revision that a client
     /// invented.
     pub(crate) async fn is_issued(&self, revision: Revision, deadline: Instant) -> Result<bool, ApiError> {
+        if self.uses_tickets() {
+            return Ok(
+                revision <= self.highest_seen() || revision <= self.take_ticket(TicketTime::Any, deadline).await?
+            );
+        }
         for fresh in [ReadConsistency::Local, ReadConsistency::Linearizable] {
             while revision > self.highest_seen() {
                 let query = |partition: PartitionRef| async move { self.status_of(&partition, fresh, deadline).await };
@@ -251,96 +258,21 @@ impl Router {
         }
     }
 
-    /// The `applied_index` of a page for which each replica returned its own state.
-    pub(crate) const MIXED_INDEX: u64 = u64::MAX;
-
-    /// Reads a range that spans partitions. All partitions are read at one revision, so this page and the following
-    /// ones form a consistent snapshot. That requires their leaders, so the read is linearizable even if the client
-    /// allowed stale data.
-    ///
-    /// Only if a partition has lost its majority does a stale read return the latest state of each replica. Its
-    /// revision is then the oldest of theirs, so that a watch from it misses nothing.
-    pub(super) async fn scan(
+    /// Below format level 5, advances a partition from `newest` to the `revision` of a read if another partition has
+    /// issued it. An error makes the read try again.
+    pub(super) async fn advance_for_read(
         &self,
-        kind: Kind,
-        query: &Authorized<Query>,
-        freshness: Freshness,
+        group: GroupId,
+        newest: Revision,
+        revision: Revision,
         deadline: Instant,
-    ) -> Result<ReadResponse, ApiError> {
-        let scan = query.as_sorted().ok_or_else(outdated)?;
-        let ranges = [(scan.start.clone(), scan.end.clone())];
-        let snapshot = async {
-            let revision = match scan.revision {
-                Some(revision) => revision,
-                None => self.common_revision(&ranges, deadline).await?,
-            };
-            self.scan_at(kind, query, &scan, (Some(revision), Freshness::Linearizable), deadline).await
-        };
-        if freshness != Freshness::Stale {
-            return snapshot.await;
+    ) -> Result<(), AttemptError> {
+        let retry = |error: ApiError| AttemptError::NotProposed(error.code, error.message);
+        if !self.is_partitioned() || !self.is_issued(revision, deadline).await.map_err(retry)? {
+            return Ok(());
         }
-        if let Some(result) = self.unless_outage(&scan.start, &scan.end, snapshot).await {
-            return result;
-        }
-        let oldest = self.clocks(&ranges, ReadConsistency::Local, deadline).await?.into_iter().min();
-        let page = self.scan_at(kind, query, &scan, (scan.revision, freshness), deadline).await?;
-        Ok(ReadResponse {
-            revision: scan.revision.or(oldest).unwrap_or_default(),
-            applied_index: Self::MIXED_INDEX,
-            ..page
-        })
-    }
-
-    async fn scan_at(
-        &self,
-        kind: Kind,
-        query: &Authorized<Query>,
-        scan: &Sorted,
-        at: (Option<Revision>, Freshness),
-        deadline: Instant,
-    ) -> Result<ReadResponse, ApiError> {
-        loop {
-            match self.try_scan(kind, query, scan, at, deadline).await {
-                Err(error) if is_outdated(&error) && Instant::now() < deadline => {
-                    self.wait_to_retry(RETRY_DELAY, deadline).await
-                }
-                result => return result,
-            }
-        }
-    }
-
-    async fn try_scan(
-        &self,
-        kind: Kind,
-        query: &Authorized<Query>,
-        scan: &Sorted,
-        (at, freshness): (Option<Revision>, Freshness),
-        deadline: Instant,
-    ) -> Result<ReadResponse, ApiError> {
-        let mut partitions = self.partitions(&scan.start, &scan.end);
-        if scan.order == Order::KeyDescending {
-            partitions.reverse();
-        }
-        let is_by_key = matches!(scan.order, Order::Key | Order::KeyDescending);
-        let revision = at.unwrap_or_default();
-        let mut all =
-            ReadResponse { items: Vec::new(), elections: Vec::new(), more: false, revision, applied_index: 0 };
-        for partition in partitions {
-            // Reading one item beyond a full page reveals whether there are more.
-            let taken = if is_by_key { u32::try_from(all.items.len()).unwrap_or(u32::MAX) } else { 0 };
-            let Some(query) = query.within(&partition.range, at, scan.limit.saturating_sub(taken).max(1)) else {
-                continue;
-            };
-            let start = partition.range.start.clone().max(scan.start.clone());
-            // The items of earlier partitions stay in memory for as long as this one takes.
-            let reserve =
-                |bytes| ResponseKind::Read.reserve_for_client(&self.response_bytes, bytes).ok_or_else(no_capacity);
-            let _capacity = all.items.iter().map(item_bytes).reduce(usize::saturating_add).map(reserve).transpose()?;
-            merge(scan, &mut all, self.read_partition(kind, &start, &query, freshness, deadline).await?);
-            if is_by_key && all.more {
-                break;
-            }
-        }
-        Ok(all)
+        self.advance(group, revision, deadline).await.map_err(retry)?;
+        let reason = format!("the partition has applied nothing newer than revision {newest}");
+        Err(AttemptError::NotProposed(ErrorCode::NotReady, reason))
     }
 }

@@ -6,7 +6,7 @@ use super::errors::{consensus_error, read_error};
 use super::outage::LeaderWait;
 use super::trace::Trace;
 use super::{AttemptError, Authorized, BUSY_RETRY_DELAY, Freshness, Leader, RETRY_DELAY, Router, about_to_stop};
-use crate::auth::{Caller, ReadConsistency};
+use crate::auth::Caller;
 use crate::limits::admission::Kind;
 use crate::peer::frame::{Call, Reply};
 use crate::telemetry::metrics::Hop;
@@ -31,18 +31,21 @@ const RESPONSE_MARGIN: Duration = Duration::from_millis(50);
 
 /// Time allowed for this node to apply a new read index from the leader. Under load, the node learns of commits almost
 /// immediately.
-const APPLY_WAIT: Duration = Duration::from_millis(2);
+pub(super) const APPLY_WAIT: Duration = Duration::from_millis(2);
 /// Timeout for a local read at a read index. It is generous because load slows all reads, including the leader's.
 const READ_TIMEOUT: Duration = Duration::from_millis(100);
 /// Timeout for a local range read or historical read, which may be slow. A hung storaged is replaced within this time.
 const LONG_READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The response of a replica. The inner error comes from its reader.
+pub(super) type ReplicaResult = Result<Result<ReadResponse, ReadError>, ConsensusError>;
 
 /// Returns whether a read is so cheap that a timeout indicates a hung storaged.
 fn is_quick(query: &Query) -> bool {
     matches!(query, Query::Get { revision: None, .. })
 }
 
-fn read_timeout(query: &Query) -> Duration {
+pub(super) fn read_timeout(query: &Query) -> Duration {
     if is_quick(query) { READ_TIMEOUT } else { LONG_READ_TIMEOUT }
 }
 
@@ -90,8 +93,7 @@ impl Router {
         }
     }
 
-    /// Reads a key or a range. The read holds an admission slot, which it releases if it has to wait for a future
-    /// revision.
+    /// Reads a key. The read holds an admission slot, which it releases if it has to wait for a future revision.
     ///
     /// # Errors
     /// Returns the reader's error or OVERLOADED, or NO_QUORUM or NOT_READY once `deadline` has passed.
@@ -104,13 +106,8 @@ impl Router {
         freshness: Freshness,
         deadline: Instant,
     ) -> Result<ReadResponse, ApiError> {
-        let fresh = if freshness == Freshness::Stale { ReadConsistency::Local } else { ReadConsistency::Linearizable };
-        let (query, permit) = self.authorize(caller, operation(&query), query, fresh, deadline).await?;
-        let found = match self.read_partition(kind, key, &query, freshness, deadline).await {
-            // Boxed, because this path is rare and would dominate the size of every read's future.
-            Err(error) if super::is_outdated(&error) => Box::pin(self.scan(kind, &query, freshness, deadline)).await,
-            found => found,
-        };
+        let (query, permit) = self.authorize(caller, operation(&query), query, freshness.of_policy(), deadline).await?;
+        let found = self.read_partition(kind, key, &query, freshness, deadline).await;
         permit.finish_read(&query, found, |found| found.revision.0, deadline).await
     }
 
@@ -195,67 +192,70 @@ impl Router {
         let (group, epoch, revision) = (partition.group, partition.range.epoch, query.revision());
         // Without a local replica, the leader serves the read.
         let freshness = if is_local { freshness } else { Freshness::Linearizable };
-        let (stale, awaits_revision) = (freshness == Freshness::Stale, awaits_revision && is_local);
+        let awaits_revision = awaits_revision && is_local;
         trace.set_route(group, None);
         let read = ReadRequest { group, epoch, min_index: 0, query };
-        let result = if awaits_revision {
-            self.calls.read_when_applied(read, deadline).await
-        } else if stale {
-            trace.enter(Hop::Read, None, std::time::Instant::now());
-            self.calls.read(read, deadline).await
-        } else {
-            let max_age = freshness.max_age();
-            if let Some(max_age) = max_age
-                && !self.read_indexes.has_failed()
-                && let Some(response) = self.read_if_fresh(trace, &read, max_age, read_timeout(&read.query)).await
-            {
-                return Ok(response);
+        // The reads at a revision are boxed, because they are rare and would dominate the size of every read's future.
+        let result = match revision {
+            Some(revision) if self.uses_tickets() => {
+                Box::pin(self.read_at_revision(trace, (read, revision), freshness, awaits_revision, deadline)).await?
             }
-            let tried_leader = self.leader_of(group).ok();
-            let by_leader = async {
-                let leader = self.leader_of(group)?;
-                let wants_index = max_age.is_some();
-                let leader_result = self.read_linearizably(trace, read.clone(), &leader, wants_index, deadline);
-                self.unless_leader_changes(group, &leader, pin!(leader_result)).await
-            };
-            match (by_leader.await, max_age) {
-                // No other node can serve the read, so wait for a slow local read until a new leader appears.
-                (Err(failure), Some(max_age)) => {
-                    let left = deadline.saturating_duration_since(Instant::now());
-                    return tokio::select! {
-                        biased;
-                        response = self.read_if_fresh(trace, &read, max_age, left) => response.ok_or(failure),
-                        () = self.wait_for_new_leader(group, tried_leader.as_ref()) => Err(failure),
-                    };
+            _ => {
+                let result = self.read_replica(trace, read, freshness, awaits_revision, deadline).await?;
+                if let (Ok(Err(ReadError::FutureRevision { newest })), Some(revision)) = (&result, revision) {
+                    Box::pin(self.advance_for_read(group, *newest, revision, deadline)).await?;
                 }
-                (leader_result, _) => leader_result?,
+                result
             }
         };
-        if let (Ok(Err(ReadError::FutureRevision { newest })), Some(revision), true) =
-            (&result, revision, self.is_partitioned())
-        {
-            // PART-6: another partition may have issued the revision. Boxed, because this path is rare.
-            let advance = async {
-                let is_issued = self.is_issued(revision, deadline).await?;
-                if is_issued {
-                    self.advance(group, revision, deadline).await?;
-                }
-                Ok(is_issued)
-            };
-            if Box::pin(advance)
-                .await
-                .map_err(|error: ApiError| AttemptError::NotProposed(error.code, error.message))?
-            {
-                return Err(AttemptError::NotProposed(
-                    ErrorCode::NotReady,
-                    format!("the partition has applied nothing newer than revision {newest}"),
-                ));
-            }
-        }
         match result {
             Ok(Ok(response)) => Ok(response),
-            Ok(Err(error)) => Err(read_error(error, stale)),
+            Ok(Err(error)) => Err(read_error(error, freshness == Freshness::Stale)),
             Err(error) => Err(consensus_error(error)),
+        }
+    }
+
+    /// Sends a read to a replica that is fresh enough.
+    pub(super) async fn read_replica(
+        &self,
+        trace: &Trace<'_>,
+        read: ReadRequest,
+        freshness: Freshness,
+        awaits_revision: bool,
+        deadline: Instant,
+    ) -> Result<ReplicaResult, AttemptError> {
+        if awaits_revision {
+            return Ok(self.calls.read_when_applied(read, deadline).await);
+        }
+        if freshness == Freshness::Stale {
+            trace.enter(Hop::Read, None, std::time::Instant::now());
+            return Ok(self.calls.read(read, deadline).await);
+        }
+        let (group, max_age) = (read.group, freshness.max_age());
+        if let Some(max_age) = max_age
+            && !self.read_indexes.has_failed()
+            && let Some(response) = self.read_if_fresh(trace, &read, max_age, read_timeout(&read.query)).await
+        {
+            return Ok(Ok(Ok(response)));
+        }
+        let tried_leader = self.leader_of(group).ok();
+        let by_leader = async {
+            let leader = self.leader_of(group)?;
+            let wants_index = max_age.is_some();
+            let leader_result = self.read_linearizably(trace, read.clone(), &leader, wants_index, deadline);
+            self.unless_leader_changes(group, &leader, pin!(leader_result)).await
+        };
+        match (by_leader.await, max_age) {
+            // No other node can serve the read, so wait for a slow local read until a new leader appears.
+            (Err(failure), Some(max_age)) => {
+                let left = deadline.saturating_duration_since(Instant::now());
+                tokio::select! {
+                    biased;
+                    response = self.read_if_fresh(trace, &read, max_age, left) => Ok(Ok(Ok(response.ok_or(failure)?))),
+                    () = self.wait_for_new_leader(group, tried_leader.as_ref()) => Err(failure),
+                }
+            }
+            (leader_result, _) => leader_result,
         }
     }
 
@@ -279,7 +279,7 @@ impl Router {
         leader: &Leader,
         wants_index: bool,
         deadline: Instant,
-    ) -> Result<Result<Result<ReadResponse, ReadError>, ConsensusError>, AttemptError> {
+    ) -> Result<ReplicaResult, AttemptError> {
         let counted = match leader {
             Leader::Local => None,
             Leader::Remote(..) => Some(self.read_indexes.start_read()),
@@ -334,7 +334,7 @@ impl Router {
 
     /// Reads locally, provided that the index is applied within `wait` and the reader responds within `limit`. On an
     /// error, the leader's result takes precedence.
-    async fn read_applied(
+    pub(super) async fn read_applied(
         &self,
         trace: &Trace<'_>,
         read: &ReadRequest,

@@ -1,9 +1,154 @@
-//! Merges the pages that several partitions return for one range.
+//! Reads ranges, and merges the pages that several partitions return for one.
 
+use super::{Authorized, Freshness, RETRY_DELAY, Router, is_outdated, outdated};
+use crate::auth::{Caller, ReadConsistency};
+use crate::limits::admission::Kind;
+use crate::limits::responses::{ResponseKind, no_capacity};
 use bytes::Bytes;
+use mareedb_api::ApiError;
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::selector::item_bytes;
 use mareedb_ipc::wire::stable::command::{Item, Order};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadResponse, Sorted};
 use std::cmp::Ordering;
+use tokio::time::Instant;
+
+/// A page of a range.
+#[derive(Debug)]
+pub(crate) enum RangePage {
+    /// All items are as of the page's revision.
+    Snapshot(ReadResponse),
+    /// Each replica returned its own state. The revision is the oldest of theirs, so a watch from it misses nothing.
+    Mixed(ReadResponse),
+}
+
+impl RangePage {
+    fn revision(&self) -> Revision {
+        let (RangePage::Snapshot(page) | RangePage::Mixed(page)) = self;
+        page.revision
+    }
+}
+
+impl Router {
+    /// Reads a page of the range that begins at `start`. See [`Router::read`].
+    pub(crate) async fn read_range(
+        &self,
+        caller: &Caller,
+        start: &[u8],
+        query: Query,
+        freshness: Freshness,
+        deadline: Instant,
+    ) -> Result<RangePage, ApiError> {
+        let (query, permit) = self.authorize(caller, "range", query, freshness.of_policy(), deadline).await?;
+        // PART-6: even within one partition, the revision must cover the writes to all others.
+        let needs_ticket = freshness == Freshness::Linearizable && query.revision().is_none() && self.uses_tickets();
+        let found = match needs_ticket {
+            true => Err(outdated()),
+            false => self.read_partition(Kind::Other, start, &query, freshness, deadline).await,
+        };
+        let found = match found {
+            Err(error) if is_outdated(&error) => Box::pin(self.scan(&query, freshness, deadline)).await,
+            found => found.map(RangePage::Snapshot),
+        };
+        permit.finish_read(&query, found, |page| page.revision().0, deadline).await
+    }
+
+    /// Reads a range in a split cluster. All partitions are read at one revision, so this page and the following ones
+    /// form a consistent snapshot. That requires leaders, so the read is linearizable even if the client allowed stale
+    /// data. Only if a group has lost its majority does a stale read return the latest state of each replica.
+    async fn scan(
+        &self,
+        query: &Authorized<Query>,
+        freshness: Freshness,
+        deadline: Instant,
+    ) -> Result<RangePage, ApiError> {
+        let scan = query.as_sorted().ok_or_else(outdated)?;
+        let ranges = [(scan.start.clone(), scan.end.clone())];
+        let snapshot = async {
+            let revision = match scan.revision {
+                Some(revision) => revision,
+                None => self.scan_revision(&ranges, deadline).await?,
+            };
+            let page = self.scan_at(query, &scan, (Some(revision), Freshness::Linearizable), deadline).await?;
+            Ok(RangePage::Snapshot(page))
+        };
+        if freshness != Freshness::Stale {
+            return snapshot.await;
+        }
+        if let Some(result) = self.unless_outage(&scan.start, &scan.end, snapshot).await {
+            return result;
+        }
+        let oldest = self.clocks(&ranges, ReadConsistency::Local, deadline).await?.into_iter().min();
+        let page = self.scan_at(query, &scan, (scan.revision, freshness), deadline).await?;
+        Ok(RangePage::Mixed(ReadResponse { revision: scan.revision.or(oldest).unwrap_or_default(), ..page }))
+    }
+
+    /// Returns a revision that covers all acknowledged writes. A ticket is closed only in the partitions that a page
+    /// reaches.
+    async fn scan_revision(&self, ranges: &[(Bytes, Bytes)], deadline: Instant) -> Result<Revision, ApiError> {
+        // While this file exists, the oldest clock is used. This verifies that tests detect the resulting anomalies.
+        #[cfg(feature = "faults")]
+        if std::path::Path::new(&self.config.server.data_dir).join("scans-unsynchronized").exists() {
+            let clocks = self.clocks(ranges, ReadConsistency::Linearizable, deadline).await?;
+            return Ok(clocks.into_iter().min().unwrap_or_default());
+        }
+        match self.uses_tickets() {
+            true => self.take_ticket_for(ranges, deadline).await,
+            false => self.common_revision(ranges, deadline).await,
+        }
+    }
+
+    async fn scan_at(
+        &self,
+        query: &Authorized<Query>,
+        scan: &Sorted,
+        at: (Option<Revision>, Freshness),
+        deadline: Instant,
+    ) -> Result<ReadResponse, ApiError> {
+        loop {
+            match self.try_scan(query, scan, at, deadline).await {
+                Err(error) if is_outdated(&error) && Instant::now() < deadline => {
+                    self.wait_to_retry(RETRY_DELAY, deadline).await
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn try_scan(
+        &self,
+        query: &Authorized<Query>,
+        scan: &Sorted,
+        (at, freshness): (Option<Revision>, Freshness),
+        deadline: Instant,
+    ) -> Result<ReadResponse, ApiError> {
+        let mut partitions = self.partitions(&scan.start, &scan.end);
+        if scan.order == Order::KeyDescending {
+            partitions.reverse();
+        }
+        let is_by_key = matches!(scan.order, Order::Key | Order::KeyDescending);
+        let revision = at.unwrap_or_default();
+        let mut all =
+            ReadResponse { items: Vec::new(), elections: Vec::new(), more: false, revision, applied_index: 0 };
+        for partition in partitions {
+            // Reading one item beyond a full page reveals whether there are more.
+            let taken = if is_by_key { u32::try_from(all.items.len()).unwrap_or(u32::MAX) } else { 0 };
+            let Some(query) = query.within(&partition.range, at, scan.limit.saturating_sub(taken).max(1)) else {
+                continue;
+            };
+            let start = partition.range.start.clone().max(scan.start.clone());
+            // The items of earlier partitions stay in memory for as long as this one takes.
+            let reserve =
+                |bytes| ResponseKind::Read.reserve_for_client(&self.response_bytes, bytes).ok_or_else(no_capacity);
+            let _capacity = all.items.iter().map(item_bytes).reduce(usize::saturating_add).map(reserve).transpose()?;
+            merge(scan, &mut all, self.read_partition(Kind::Other, &start, &query, freshness, deadline).await?);
+            if is_by_key && all.more {
+                break;
+            }
+        }
+        Ok(all)
+    }
+}
 
 /// Returns the bounds of a range query.
 pub(super) fn bounds(query: &Query) -> Option<(&Bytes, &Bytes)> {
@@ -25,7 +170,7 @@ fn compare(order: Order, a: &Item, b: &Item) -> Ordering {
 
 /// Merges another partition's page and keeps the first items that fit the limits. Items beyond the end of a truncated
 /// page are dropped, because that page's missing items may sort before them.
-pub(super) fn merge(scan: &Sorted, all: &mut ReadResponse, page: ReadResponse) {
+fn merge(scan: &Sorted, all: &mut ReadResponse, page: ReadResponse) {
     let ends = [&*all, &page].map(|page| page.items.last().filter(|_| page.more).cloned());
     all.items.extend(page.items);
     all.items.sort_by(|a, b| compare(scan.order, a, b));

@@ -4,6 +4,7 @@
 //! of the request therefore bounds the replica's staleness using only the local clock (LIN-4). While such reads keep
 //! arriving, the node refreshes the index before it becomes too old for them.
 
+use crate::auth::ReadConsistency;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::GroupId;
 use parking_lot::Mutex;
@@ -22,6 +23,11 @@ pub enum Freshness {
 }
 
 impl Freshness {
+    /// Returns how current the permissions must be that authorize the read.
+    pub(super) fn of_policy(self) -> ReadConsistency {
+        if self == Freshness::Stale { ReadConsistency::Local } else { ReadConsistency::Linearizable }
+    }
+
     pub(super) fn max_age(self) -> Option<Duration> {
         match self {
             Freshness::AtMost(max_age) => Some(max_age),

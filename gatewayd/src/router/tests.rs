@@ -107,8 +107,12 @@ impl TestNode {
             }
             self.pump.turn().unwrap();
             match self.consensus.receive() {
-                Some(ToConsensus::ReadIndex { call, .. }) => {
+                Some(ToConsensus::ReadIndex { call, .. } | ToConsensus::Close { call, .. }) => {
                     self.consensus_sends(&FromConsensus::ReadIndex { call, result: Ok(1) });
+                }
+                Some(ToConsensus::Ticket { call, above, .. }) => {
+                    let ticket = mareedb_ipc::wire::stable::ticket::ticket_after(above);
+                    self.consensus_sends(&FromConsensus::Ticket { call, result: Ok(ticket) });
                 }
                 Some(ToConsensus::Propose { command, .. }) => {
                     panic!("unexpected proposal: {:?}", decode::<Command>(&command))
@@ -399,12 +403,13 @@ async fn read_page(node: &mut TestNode, needed: Duration) -> (Result<u64, ApiErr
     };
     let freshness = Freshness::AtMost(Duration::from_secs(3600));
     let deadline = Instant::now() + Duration::from_secs(3);
-    let read = router.read(Caller::internal(), Kind::Other, b"", query, freshness, deadline);
+    let read = router.read_range(Caller::internal(), b"", query, freshness, deadline);
     tokio::pin!(read);
     let (mut open, mut call_count) = (Vec::new(), 0);
     loop {
         if let std::task::Poll::Ready(response) = futures::poll!(read.as_mut()) {
-            return (response.map(|response| response.applied_index), call_count);
+            let index = |(RangePage::Snapshot(page) | RangePage::Mixed(page))| page.applied_index;
+            return (response.map(index), call_count);
         }
         node.pump.turn().unwrap();
         while let Some((SentReadCall { call, .. }, end)) = calls.try_recv().unwrap() {

@@ -76,6 +76,12 @@ impl Router {
                 result => break result,
             }
         };
+        let result = match result {
+            Err(error) if error.code == ErrorCode::NotFound => {
+                Box::pin(self.await_ends_of_leases(&txn, deadline)).await.and(Err(error))
+            }
+            result => result,
+        };
         permit.finish_write(result.as_ref());
         result
     }
@@ -89,7 +95,7 @@ impl Router {
         op: Op,
         deadline: Instant,
     ) -> Result<Option<OpResult>, ApiError> {
-        self.write_in_for("", partition, operation, op, deadline).await
+        Ok(self.write_in_for("", partition, operation, op, deadline).await?.results.pop())
     }
 
     /// Like [`Router::write_in`], but records the changes under the name of a user whose request was authorized
@@ -101,7 +107,7 @@ impl Router {
         operation: &'static str,
         op: Op,
         deadline: Instant,
-    ) -> Result<Option<OpResult>, ApiError> {
+    ) -> Result<TxnResult, ApiError> {
         let write = Write {
             caller: Caller::internal(),
             by,
@@ -111,7 +117,7 @@ impl Router {
             signature: None,
             partition: Some(partition),
         };
-        Ok(self.write_by(&write, deadline).await?.results.pop())
+        self.write_by(&write, deadline).await
     }
 
     /// Selects the partition for a write. A write that spans partitions is rejected, unless the selected partition may

@@ -182,7 +182,7 @@ fn deny_call(router: &Router, (caller, has_tls): (&NodeIdentity, bool), call: &C
             Reply::Proposed(Err(ConsensusError::NotReady))
         }
         Call::Read(_) => Reply::Read(Err(ConsensusError::NotReady)),
-        Call::ReadIndex { .. } => Reply::Index(Err(ConsensusError::NotReady)),
+        Call::ReadIndex { .. } | Call::Close { .. } => Reply::Index(Err(ConsensusError::NotReady)),
         Call::LocalQuery { .. } => Reply::LocalQuery(Err(ConsensusError::NotReady)),
         Call::Chain { .. } => {
             Reply::Chain(Err(ChainError::NotReady("the remote node does not recognise this node as a member".into())))
@@ -333,6 +333,7 @@ async fn execute(router: &Router, call: Call, until: Instant) -> Reply {
         }
         Call::Read(read) => Reply::Read(router.read_as_leader(read, until).await).truncate_to_frame(),
         Call::ReadIndex { group } => Reply::Index(router.calls().read_index(group).await),
+        Call::Close { group, revision } => Reply::Index(router.calls().close(group, revision).await),
         Call::LocalQuery { query, waits } => {
             // Stop waiting early, so that an empty result still reaches the caller before its deadline.
             let left = until.saturating_duration_since(Instant::now());

@@ -55,7 +55,7 @@ impl Services {
     /// Spawns the background tasks of the services. They run until the process exits.
     pub(crate) fn spawn_tasks(&self) {
         tokio::spawn(lease::run_expiry(self.leases.clone()));
-        tokio::spawn(watch::check_former_sources(self.watches.clone()));
+        tokio::spawn(watch::run_periodic_work(self.watches.clone()));
         tokio::spawn(self.watches.clone().wake_on_policy_change());
         tokio::spawn(self.backups.clone().track_restores());
         tokio::spawn(self.etcd.clone().track_leader());

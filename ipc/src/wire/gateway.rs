@@ -10,7 +10,7 @@ use super::stable::hello::NodeIdentity;
 use super::stable::members::{MembersReply, MembersRequest};
 use super::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
 use super::view::ClusterView;
-use super::{GroupId, NodeId, RandomId};
+use super::{GroupId, NodeId, RandomId, Revision};
 use crate::HistogramSnapshot;
 use crate::world::uptime_us;
 use bytes::Bytes;
@@ -62,6 +62,25 @@ pub enum ToConsensus {
         call: u64,
         /// The group to read.
         group: GroupId,
+    },
+    /// Requests a new ticket from the meta leader (ADR 55). The response is [`FromConsensus::Ticket`].
+    Ticket {
+        /// The call id, echoed in the response.
+        call: u64,
+        /// A revision that a partition has issued, and that the ticket must exceed.
+        above: Revision,
+        /// Whether the ticket must also exceed the current time.
+        follows_clock: bool,
+    },
+    /// Closes a revision in a partition that this node is believed to lead, so that all later writes there get higher
+    /// ones. The response is [`FromConsensus::ReadIndex`], with an index that covers all writes up to the revision.
+    Close {
+        /// The call id, echoed in the response.
+        call: u64,
+        /// The partition.
+        group: GroupId,
+        /// The revision, which must not exceed an issued ticket.
+        revision: Revision,
     },
     /// An administrative request. The response is [`FromConsensus::Admin`].
     Admin {
@@ -168,6 +187,13 @@ pub enum FromConsensus {
         call: u64,
         /// Index in the group's log.
         result: Result<u64, ConsensusError>,
+    },
+    /// The response to [`ToConsensus::Ticket`]. It exceeds every revision that was acknowledged before the call.
+    Ticket {
+        /// The call id from the request.
+        call: u64,
+        /// The ticket.
+        result: Result<Revision, ConsensusError>,
     },
     /// The response to [`ToConsensus::Admin`].
     Admin {

@@ -2,7 +2,7 @@
 
 use super::stable::log::KeyRange;
 use super::stable::partition::SplitRejection;
-use super::{GroupId, NodeId};
+use super::{GroupId, NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
 /// The state of a partition in this node's state machine.
@@ -24,6 +24,8 @@ pub struct PartitionState {
     pub is_sweeping: bool,
     /// The children whose initial state this node can clone from this partition.
     pub cloneable_children: Vec<GroupId>,
+    /// The partition's latest revision, if it takes its revisions from tickets (ADR 55).
+    pub ticket_clock: Option<Revision>,
 }
 
 /// The cluster-wide partition settings. They change once the configuration files of all members agree.

@@ -123,6 +123,10 @@ pub enum Failpoint {
     ForeignKeysWritten,
     /// A partition accepts writes while it is being split (PART-2).
     SplitUnfrozen,
+    /// A node uses one ticket for several batches of writes (PART-6).
+    TicketCached,
+    /// A leader ignores the revisions that it has closed when it stamps a write (PART-10).
+    FloorIgnored,
     /// A split completes before a majority holds the child (PART-3).
     SplitEndsEarly,
     /// The child of a split does not inherit the idempotency keys (ONCE-1).
@@ -182,7 +186,7 @@ pub enum Failpoint {
 impl Failpoint {
     /// The failpoints that the simulation detects. The others need a specific order of events and are covered by tests
     /// in consensusd and storaged.
-    pub const ALL: [Failpoint; 57] = [
+    pub const ALL: [Failpoint; 59] = [
         Failpoint::RestoreAlways,
         Failpoint::LeaseReads,
         Failpoint::RestoredReads,
@@ -233,6 +237,8 @@ impl Failpoint {
         Failpoint::ForeignKeysRead,
         Failpoint::ForeignKeysWritten,
         Failpoint::SplitUnfrozen,
+        Failpoint::TicketCached,
+        Failpoint::FloorIgnored,
         Failpoint::SplitEndsEarly,
         Failpoint::KeysNotInherited,
         Failpoint::DropsUnconfirmed,

@@ -51,6 +51,9 @@ pub struct Args {
     /// Number of keys to read and write.
     #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub keys: u64,
+    /// Number of partitions into which the keys are split, with their leaders spread over the nodes.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1024))]
+    pub partitions: u64,
     /// Extra configuration lines for each node. The default disables rejections based on queueing delay, because two
     /// clusters share the machine.
     #[arg(long, default_value = CONFIG)]
@@ -142,6 +145,10 @@ pub async fn run(args: &Args) -> Result<(), String> {
         ..Plan::new(args.api, &args.config)
     };
     let builds = Builds::start(plan, &args.other, &run_dir, args.keys, args.value_bytes).await?;
+    for cluster in [&builds.this, &builds.other].into_iter().filter_map(Servers::cluster) {
+        let boundaries = (1..args.partitions).map(|number| key(number * args.keys / args.partitions));
+        crate::partitions::split_and_balance(&cluster.nodes, boundaries).await?;
+    }
     println!(
         "{:<6} {:>7}  {:>19}  {:>19}  {:>19}  {:>12}",
         "load", "clients", "ops/s: other, this", "p50 ms", "CPU us/op", "CPU, ratio of pairs"

@@ -36,6 +36,9 @@ pub struct Args {
     /// Run seven nodes in BFT mode. Each round kills every daemon once and counts the failed voting rounds.
     #[arg(long, conflicts_with = "nodes")]
     pub bft: bool,
+    /// Split the keys into this many partitions. The leader is then that of the meta group, which issues the tickets.
+    #[arg(long, default_value_t = 1, conflicts_with = "bft", value_parser = RangedU64ValueParser::<usize>::new().range(1..=1024))]
+    pub partitions: usize,
     /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/failover")]
     pub dir: PathBuf,
@@ -145,6 +148,9 @@ pub async fn run(args: &Args) -> Result<(), String> {
         LocalCluster::start(3, &args.dir, "").await?
     };
     let cluster = &mut local.cluster;
+    let boundaries =
+        (1..args.partitions).map(|number| format!("failover-{:03}", number * args.clients / args.partitions));
+    crate::partitions::split_and_balance(&cluster.nodes, boundaries).await?;
     let load = start_load(cluster, args.clients, args.rate);
     let failure = if args.stop { Failure::Hang } else { Failure::Crash };
     let json = if args.bft {

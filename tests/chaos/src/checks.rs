@@ -348,10 +348,14 @@ impl LogCursors {
     }
 }
 
-/// Runs all checkers on a history. With partitions, revisions are monotonic per key but not globally.
-pub fn check_history(history: &History, has_partitions: bool) -> Vec<Report> {
-    let revisions_grow = if has_partitions { RevisionScope::Key } else { RevisionScope::Group };
-    all(history, &Options { revision_scope: revisions_grow, ..Options::default() })
+/// Runs all checkers on a history. Earlier releases do not order the revisions of different partitions.
+pub fn check_history(history: &History, has_partitions: bool, has_old_release: bool) -> Vec<Report> {
+    let revision_scope = match (has_partitions, has_old_release) {
+        (false, _) => RevisionScope::Group,
+        (true, false) => RevisionScope::Cluster,
+        (true, true) => RevisionScope::Key,
+    };
+    all(history, &Options { revision_scope, ..Options::default() })
 }
 
 /// Converts the violations and undecided objects in checker reports to findings.

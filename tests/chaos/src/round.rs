@@ -223,7 +223,8 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     let history = recorder.take().map_err(|error| error.to_string())?;
     // Use a blocking thread, so that the cluster's background tasks keep running.
     let (copy, has_partitions) = (history.clone(), cluster.has_partitions && !cluster.has_etcd_clients());
-    let reports = tokio::task::spawn_blocking(move || checks::check_history(&copy, has_partitions))
+    let has_old_release = old_release.is_some();
+    let reports = tokio::task::spawn_blocking(move || checks::check_history(&copy, has_partitions, has_old_release))
         .await
         .map_err(|error| error.to_string())?;
     findings.extend(checks::violations(&reports));

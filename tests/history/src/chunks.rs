@@ -59,7 +59,7 @@ pub fn check(path: &Path, chunks: usize, options: &Options) -> Result<Vec<Report
             let file = &mut files[chunk_index(&operation, chunks)];
             json::write(file, &operation).map_err(failed)?;
         }
-        if options.revision_scope == RevisionScope::Group {
+        if options.revision_scope.spans_keys() {
             seen.extend(revisions::Observation::of(&operation));
         }
     }
@@ -81,6 +81,7 @@ pub fn check(path: &Path, chunks: usize, options: &Options) -> Result<Vec<Report
     // The order of revisions is checked below, across all chunks.
     let chunk_options = match options.revision_scope {
         RevisionScope::Group => Options { revision_scope: RevisionScope::Nothing, ..*options },
+        RevisionScope::Cluster => Options { revision_scope: RevisionScope::Key, ..*options },
         RevisionScope::Key | RevisionScope::Nothing => *options,
     };
     let mut reports: Vec<Report> = check::all(&History::default(), &chunk_options);
@@ -93,10 +94,10 @@ pub fn check(path: &Path, chunks: usize, options: &Options) -> Result<Vec<Report
             report.merge(more);
         }
     }
-    if options.revision_scope == RevisionScope::Group
+    if options.revision_scope.spans_keys()
         && let Some(report) = reports.iter_mut().find(|report| report.checker == revisions::NAME)
     {
-        revisions::check_order("the group", seen, report);
+        revisions::check_order("all keys", seen, options.revision_scope, report);
     }
     Ok(reports)
 }

@@ -39,7 +39,7 @@ enum Command {
         /// Maximum number of positions that the linearization search may visit per key.
         #[arg(long, default_value_t = Options::default().positions_max)]
         positions: usize,
-        /// Do not compare revisions across keys. Use this if the keys are in several replication groups.
+        /// Allow concurrent writes to different keys to share a revision. Use this if the keys are in several partitions.
         #[arg(long)]
         many_groups: bool,
     },
@@ -107,7 +107,7 @@ fn run(command: Command) -> Result<ExitCode, Box<dyn std::error::Error>> {
         Command::Check { file, output, pieces: count, positions, many_groups } => {
             let options = Options {
                 positions_max: positions,
-                revision_scope: if many_groups { RevisionScope::Key } else { RevisionScope::Group },
+                revision_scope: if many_groups { RevisionScope::Cluster } else { RevisionScope::Group },
             };
             let count = match count {
                 Some(count) => usize::from(count),

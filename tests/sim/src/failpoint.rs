@@ -64,6 +64,8 @@ pub fn symptoms(fault: Failpoint) -> &'static [&'static str] {
         // The parent partition holds stale copies of the keys, or has already removed them.
         Failpoint::ForeignKeysRead | Failpoint::ForeignKeysWritten => &["LIN-1", "LIN-3", "ONCE-1", "TXN-1"],
         Failpoint::SplitUnfrozen => &["PART-2"],
+        Failpoint::TicketCached => &["LIN-3"],
+        Failpoint::FloorIgnored => &["PART-10"],
         Failpoint::SplitEndsEarly => &["PART-3"],
         Failpoint::SleepsUnheard => &["LIVE-8"],
         Failpoint::SleepsUnconfirmed => &["LIVE-9"],
@@ -126,6 +128,8 @@ pub fn requires_partitions(fault: Failpoint) -> bool {
         Failpoint::ForeignKeysRead
             | Failpoint::ForeignKeysWritten
             | Failpoint::SplitUnfrozen
+            | Failpoint::TicketCached
+            | Failpoint::FloorIgnored
             | Failpoint::SplitEndsEarly
             | Failpoint::KeysNotInherited
             | Failpoint::DropsUnconfirmed

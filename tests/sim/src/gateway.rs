@@ -250,6 +250,7 @@ fn handle_message(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) 
         FromConsensus::Appends(_) => return,
         FromConsensus::Proposed { call, .. }
         | FromConsensus::ReadIndex { call, .. }
+        | FromConsensus::Ticket { call, .. }
         | FromConsensus::Admin { call, .. }
         | FromConsensus::Chain { call, .. }
         | FromConsensus::Attested { call, .. }

@@ -23,7 +23,7 @@ pub fn check_history(cluster: &Cluster) -> Vec<String> {
     let options = Options {
         positions_max: POSITIONS_MAX,
         revision_scope: match cluster.plan.partitions {
-            Some(_) => RevisionScope::Key,
+            Some(_) => RevisionScope::Cluster,
             None => RevisionScope::Group,
         },
     };

@@ -2,8 +2,10 @@
 
 mod data;
 mod leaders;
+mod leases;
 mod locks;
 mod older_clients;
+pub mod order;
 mod outage;
 mod recovery;
 mod spread;

@@ -1,6 +1,6 @@
 //! Tests the requests that 0.2.0 clients send. Those clients are unaware of partitions.
 
-use super::{await_partitions, client_at, run_ok};
+use super::{client_at, run_ok};
 use crate::support::{TIMEOUT, TestCluster, cli_at, test_cluster};
 use mareedb_api::v1::{self, backup_record::Record};
 use mareedb_client::{Connection, Repeat};
@@ -44,7 +44,7 @@ async fn a_backup_is_complete_for_a_client_that_drops_the_parts_field() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_revision_alone_finds_its_receipt_unless_two_partitions_have_it() {
-    let testbed = split_at_m(3).await;
+    let testbed = split_at_m(1).await;
     let node = &testbed.cluster.nodes[0];
     let (client, dir) = (client_at(node), tempfile::tempdir().unwrap());
     let revision_of = async |key| client.get(key).await.unwrap().unwrap().mod_revision.to_string();
@@ -62,17 +62,11 @@ async fn a_revision_alone_finds_its_receipt_unless_two_partitions_have_it() {
         assert_eq!(by_revision, receipt(key, "--key", key).unwrap());
     }
 
-    // The partitions that one node leads share a clock, so equal revisions need two leaders.
-    let second = &testbed.cluster.nodes[1];
-    run_ok(node, &["partition", "move", "1", "--leader", &node.name]);
-    run_ok(node, &["partition", "move", "2", "--leader", &second.name]);
-    let leaders = [&node.name, &second.name].map(Some);
-    await_partitions(node, "two leaders", |all| all.iter().map(|it| it.leader.as_ref()).eq(leaders)).await;
-    let other = client_at(second);
+    // Equal revisions come from one ticket, which only the partitions of one node can share.
     let deadline = Instant::now() + TIMEOUT;
     while revision_of("early").await != revision_of("z").await {
         assert!(Instant::now() < deadline, "no two concurrent writes got the same revision");
-        tokio::try_join!(client.put("early", "3"), other.put("z", "4")).unwrap();
+        tokio::try_join!(client.put("early", "3"), client.put("z", "4")).unwrap();
     }
     let (code, text) = receipt("both", "--revision", &revision_of("z").await).unwrap_err();
     assert!(code != 0 && text.contains("several partitions"), "{text}");

@@ -1,5 +1,6 @@
 //! Tests what a spread cluster serves while groups have lost their majority, and how they are recovered.
 
+use super::leases::{grant, put_with};
 use super::{await_partitions, cli, client_at, run_ok};
 use crate::support::{TIMEOUT, TestCluster, healthy, poll_until, test_cluster};
 use mareedb_api::v1::{self, PartitionStatus};
@@ -84,9 +85,19 @@ async fn check_other_partitions(node: &Node) {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("backup").to_string_lossy().into_owned();
     let text = run_ok(node, &["backup", "--partial", &file]);
-    assert!(text.contains(" 3 keys") && text.contains("PARTIAL: it lacks keys from m and before t"), "{text}");
+    assert!(text.contains(" 4 keys") && text.contains("PARTIAL: it lacks keys from m and before t"), "{text}");
     assert!(cli(node, &["backup", "--partial", &file]).1.contains("never replaces"));
     assert!(cli(node, &["restore", &file]).1.contains("the backup is partial"));
+}
+
+/// LEASE-8: checks that a lease does not end while partition 2, which has adopted it, cannot close it.
+async fn check_shared_lease(node: &Node, lease: &str) {
+    let path = format!("/v1/leases/{lease}?timeout_ms=1000");
+    let revoked = node.client().request(http::Method::DELETE, &path, &[], Default::default(), TIMEOUT).await.unwrap();
+    assert!(String::from_utf8_lossy(&revoked.body).contains("OUTCOME_UNKNOWN"), "LEASE-8: {revoked:?}");
+    let late = node.client().put(&format!("c?lease={lease}&timeout_ms=1000"), b"1").await.unwrap();
+    assert_eq!(late.status, 503, "LEASE-8: {late:?}");
+    assert!(client_at(node).get("b").await.unwrap().is_some(), "LEASE-8");
 }
 
 /// REC-5
@@ -100,9 +111,13 @@ async fn a_cluster_that_loses_three_of_five_nodes_is_recovered_group_by_group() 
     }
     await_output(&nodes[2], &["get", "n", "--stale"], "kept").await;
     check_screens(&nodes[0]).await;
+    let shared = grant(&nodes[0], "10m");
+    assert_eq!([put_with(&nodes[0], "b", &shared).await, put_with(&nodes[0], "o", &shared).await], [200; 2]);
+    client.delete("o").await.unwrap();
 
     nodes[3..].iter_mut().for_each(|node| node.kill9().unwrap());
     check_other_partitions(&nodes[2]).await;
+    check_shared_lease(&nodes[2], &shared).await;
     await_output(&nodes[2], &["partition", "recover", "meta"], "a majority of the voters").await;
     await_output(&nodes[0], &["partition", "recover", "2"], "partition recover 2 --lost node4,node5").await;
     run_ok(&nodes[0], &["partition", "recover", "2", "--lost", "node4,node5"]);
@@ -110,6 +125,7 @@ async fn a_cluster_that_loses_three_of_five_nodes_is_recovered_group_by_group() 
     for node in &nodes[..3] {
         await_partitions(node, "three new replicas", is_healed).await;
     }
+    poll_until(async || client.get("b").await.unwrap().map_or(Ok(()), |_| Err("the lease has not ended".into()))).await;
 
     nodes[0].kill9().unwrap();
     for node in &nodes[1..3] {

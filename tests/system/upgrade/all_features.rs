@@ -48,6 +48,7 @@ async fn a_cluster_with_partitions_etcd_keys_and_users_is_upgraded_under_load() 
         let node = &testbed.cluster.nodes[0];
         run_ok(node, &["cluster", "finalize"]);
         stop_and_verify(&testbed, load).await;
+        crate::partitions::order::check_real_time_order(&testbed.cluster.nodes).await;
         let item = EtcdClient::new(node.etcd()).get("k").await.unwrap().unwrap();
         assert_eq!((item.version, &item.value[..]), (4, &b"node3"[..]));
         run_ok(node, &["tamperlock", "seal"]);

@@ -85,7 +85,7 @@ fn is_supported(op: &Op) -> bool {
         | Op::Restore(_)
         | Op::AbandonRestore => true,
         // BFT mode has neither partitions nor the etcd API, and release 0.2.0 cannot decode these operations.
-        Op::AdoptLease { .. } | Op::ExpireLeases { .. } | Op::Etcd(_) => planted("any-operation"),
+        Op::AdoptLease { .. } | Op::ExpireLeases { .. } | Op::Etcd(_) | Op::SharedLease(_) => planted("any-operation"),
     }
 }
 

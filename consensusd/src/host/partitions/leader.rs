@@ -13,6 +13,7 @@ use bytes::Bytes;
 use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::stable::command::Command;
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, Split};
+use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{GroupId, META_GROUP, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};
@@ -59,6 +60,18 @@ impl LeaderTasks {
 
 fn is_too_large(state: &PartitionState, split_bytes: u64) -> bool {
     split_bytes > 0 && state.bytes > split_bytes && !state.is_sweeping && !state.group.is_etcd()
+}
+
+/// PART-6: returns whether a command makes a partition take its revisions from tickets, which must then exceed the
+/// revisions that it has taken from its leaders' clocks.
+fn needs_ticket(metadata: &Metadata, state: &PartitionState, command: &Command) -> bool {
+    let is_split = !state.range.start.is_empty() || !state.range.end.is_empty();
+    match command {
+        _ if metadata.cluster.level.max(state.level) < TICKET_LEVEL || state.ticket_clock.is_some() => false,
+        Command::BeginSplit(_) => true,
+        Command::Raise { .. } => is_split,
+        _ => false,
+    }
 }
 
 /// Logs a committed command if it is a step of a split.
@@ -125,7 +138,7 @@ impl Host {
                 .is_some_and(|(epoch, at, _)| *epoch == state.range.epoch && now - at < SPLIT_KEY_TTL_MS);
             if let Some(command) = self.urgent_command(metadata, replica, state, children.get(&group).copied()) {
                 leader_tasks.busy.insert(group);
-                self.propose_for(replica, command);
+                self.propose_for(replica, needs_ticket(metadata, state, &command), command);
             } else if may_transfer
                 && !state.is_splitting
                 && metadata
@@ -139,7 +152,7 @@ impl Host {
                 // REC-3: the keys that a survivor would sweep may be the last copy.
             } else if state.is_sweeping {
                 leader_tasks.busy.insert(group);
-                self.propose_for(replica, Command::Sweep);
+                self.propose_for(replica, false, Command::Sweep);
             } else if is_too_large(state, metadata.placement.split_bytes) && !is_measured {
                 leader_tasks.busy.insert(group);
                 let (split_key, epoch) = (find_split_key(self.link.clone(), state.clone()), state.range.epoch);
@@ -192,11 +205,14 @@ impl Host {
         })
     }
 
-    fn propose_for(&self, replica: &Replica, command: Command) {
+    fn propose_for(&self, replica: &Replica, needs_ticket: bool, command: Command) {
         let (group, proposals) = (replica.group(), replica.proposals().clone());
         self.events.spawn(async move {
             let started = rt::now();
-            let result = proposals.execute(&command).await;
+            let result = match needs_ticket {
+                true => proposals.execute_with_ticket(&command).await,
+                false => proposals.execute(&command).await,
+            };
             let pause = match (result, &command) {
                 (Err(reason), _) => {
                     tracing::debug!(%group, %reason, "failed to commit a partition command");

@@ -147,6 +147,10 @@ impl Host {
             PartitionEvent::States(states) => {
                 self.partitions.is_reading = false;
                 let Some(states) = states else { return };
+                // After a recovery of the meta group, its ceiling may be below revisions that have been issued.
+                if let Some(clock) = states.iter().filter_map(|state| state.ticket_clock).max() {
+                    self.tickets.on_partition_clock(clock);
+                }
                 let before = std::mem::replace(
                     &mut self.partitions.states,
                     states.into_iter().map(|state| (state.group, state)).collect(),

@@ -446,6 +446,7 @@ fn stale_metadata_drops_no_replica_and_recovery_keeps_local_replicas() {
     assert!(!metadata.has_dropped(group, later) && metadata.has_dropped(group, ReplicaId(2 << 32 | 4)));
     let range = mareedb_ipc::wire::stable::log::KeyRange::full();
     let state = PartitionState {
+        ticket_clock: None,
         group,
         level: 4,
         range,

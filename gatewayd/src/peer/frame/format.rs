@@ -165,7 +165,11 @@ fn calls_of_level_4() -> impl Iterator<Item = (Call, String)> {
     ];
     let chains = chains.map(|(call, bytes)| (Call::Chain { group: GROUP, call }, format!("0a 01 {bytes}")));
     let views = (Call::Chains(vec![GROUP]), "0b 01 01".to_owned());
-    local_queries.into_iter().chain(chains).chain([views, (Call::Evacuate, "0c".to_owned())])
+    local_queries.into_iter().chain(chains).chain([
+        views,
+        (Call::Evacuate, "0c".to_owned()),
+        (Call::Close { group: GROUP, revision: Revision(5) }, "0d 01 05".to_owned()),
+    ])
 }
 
 fn replies_of_level_4() -> impl Iterator<Item = (Reply, String)> {

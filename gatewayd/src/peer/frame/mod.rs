@@ -12,7 +12,7 @@ use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryError, LocalQueryResponse};
 use mareedb_ipc::wire::stable::members::{MembersReply, MembersRequest};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
-use mareedb_ipc::wire::{Encoded, GroupId, decode, decode_record};
+use mareedb_ipc::wire::{Encoded, GroupId, Revision, decode, decode_record};
 use serde::{Deserialize, Serialize};
 use std::io;
 use tokio_util::codec::{Decoder, Encoder};
@@ -141,6 +141,13 @@ pub enum Call {
     Chains(Vec<GroupId>),
     /// Drain the receiver, including its replicas. Since format level 5.
     Evacuate,
+    /// Close a revision, and request a read index that covers it. Since format level 5.
+    Close {
+        /// A partition that the receiver leads.
+        group: GroupId,
+        /// A ticket.
+        revision: Revision,
+    },
 }
 
 /// The reply to a [`Call`]. This type is sent between nodes, so add variants only at the end.

@@ -129,8 +129,9 @@ impl BackupService {
         }
         let revision = self.router.common_revision(&all, deadline).await?;
         let pin = |part: PartitionRef, min_index| async move {
-            // A linearizable read ensures that the queried replica has reached the revision.
-            self.router.status_of(&part, ReadConsistency::Linearizable, deadline).await?;
+            // The revision is closed. If the partition's clock is lower, it has no write between the two (PART-10).
+            let latest = self.router.status_of(&part, ReadConsistency::Linearizable, deadline).await?.revision;
+            let revision = if self.router.uses_tickets() { revision.min(latest) } else { revision };
             let (group, epoch, node) =
                 (part.group, part.range.epoch, self.router.node_for(part.group).ok_or_else(outdated)?);
             let local_query =

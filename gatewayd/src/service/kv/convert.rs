@@ -126,7 +126,8 @@ pub(super) fn to_result(result: OpResult) -> v1::OpResult {
         | OpResult::Renew { .. }
         | OpResult::Expire { .. }
         | OpResult::Restore { .. }
-        | OpResult::Etcd(_) => {
+        | OpResult::Etcd(_)
+        | OpResult::LeasesEnded { .. } => {
             return v1::OpResult::default();
         }
     };

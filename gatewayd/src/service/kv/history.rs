@@ -72,8 +72,12 @@ impl KvService {
         }
     }
 
-    /// Logs a transaction without writes in a partition, and returns its revision.
+    /// Issues a revision at the current time, with a ticket or else with a transaction that writes nothing.
     async fn tick(&self, caller: &Caller, partition: &PartitionRef, deadline: Instant) -> Result<Revision, ApiError> {
+        if self.router.uses_tickets() {
+            self.router.allow_keys(caller, "txn", Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
+            return self.router.take_ticket(crate::router::TicketTime::Now, deadline).await;
+        }
         let (mut txn, mut caller) = (Txn::default(), caller);
         if !partition.is_first() {
             // The comparison only selects the partition, so the caller needs no permission for its key.

@@ -3,8 +3,7 @@
 use super::convert::{self, to_item};
 use super::{BOUND_BYTES_MAX, KvService, TXN_BOUND_BYTES_MAX, check_bounds, freshness};
 use crate::auth::Caller;
-use crate::limits::admission::Kind;
-use crate::router::{Router, unexpected_response};
+use crate::router::{RangePage, unexpected_response};
 use bytes::Bytes;
 use mareedb_api::keys::{after_prefix, next_key};
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -140,12 +139,14 @@ impl KvService {
                 after,
             }))
         };
-        let mut response = self.router.read(caller, Kind::Other, &start, query, freshness, deadline).await?;
+        let (mut response, is_mixed) = match self.router.read_range(caller, &start, query, freshness, deadline).await? {
+            RangePage::Snapshot(response) => (response, false),
+            RangePage::Mixed(response) => (response, true),
+        };
         if request.correct_expiry {
             self.correct_expiry(&mut response.items, deadline).await?;
         }
         let last = response.items.last().filter(|_| response.more);
-        let is_mixed = response.applied_index == Router::MIXED_INDEX;
         Ok(Page {
             next_revision: if is_mixed && revision.is_none() { 0 } else { response.revision.0 },
             next: last.map(|last| next_after(last, order)),

@@ -1,5 +1,8 @@
 //! Leases across partitions. The first partition stores all leases. Another partition *adopts* a lease when one of its
 //! keys is attached to it, and deletes those keys once the lease has expired or been revoked (LEASE-6).
+//!
+//! Normally, the node that ends a lease tells its adopters ([`super::endings`]). The periodic check in this module
+//! covers a node that failed meanwhile, leases that a split has copied, and clusters below format level 5.
 
 use super::expiry::{expire_due, expiring};
 use super::{LeaseService, PROPOSAL_TIMEOUT};
@@ -42,12 +45,13 @@ impl LeaseService {
         }
     }
 
-    /// Deletes the keys of a revoked lease in the partitions that have adopted it. Keys that this misses, for example
-    /// in a partition without a majority, are expired by their partition's leader.
+    /// Below format level 5, deletes the keys of a revoked lease in the partitions that have adopted it. Keys that this
+    /// misses, for example in a partition without a majority, are expired by their partition's leader.
     pub(super) async fn revoke_adopted(&self, lease: u64, by: &str, deadline: Instant) -> Result<(), ApiError> {
         let revoke = |part: PartitionRef| async move {
             if self.leases_in(&part, (lease, 1), ReadConsistency::Linearizable, deadline).await? == [lease] {
-                match self.router.write_in_for(by, &part, "revoke", Op::Revoke { lease }, deadline).await {
+                let revoked = self.router.write_in_for(by, &part, "revoke", Op::Revoke { lease }, deadline).await;
+                match revoked.map(|mut result| result.results.pop()) {
                     Ok(Some(OpResult::Expire { more: true })) => expire_due(&self.router, &part).await,
                     // NOT_FOUND means that the partition's leader has already expired the lease.
                     Err(error) if error.code != ErrorCode::NotFound => return Err(error),
@@ -75,7 +79,8 @@ impl LeaseService {
             self.router.query_partition(&part, LocalQueryKind::LeaseKeys { lease, limit }, consistency, deadline).await
         };
         let mut all = Vec::new();
-        for response in self.router.for_each_partition(&[Default::default()], deadline, query).await? {
+        let ranges = self.router.ranges_of_lease(lease, consistency, deadline).await?;
+        for response in self.router.for_each_partition(&ranges, deadline, query).await? {
             let LocalQueryResponse::LeaseKeys(keys, more) = response else {
                 return Err(unexpected_response());
             };

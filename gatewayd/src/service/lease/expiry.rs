@@ -1,6 +1,6 @@
 //! Proposes the expiry of keys and leases in the partitions that this node leads.
 
-use super::{LeaseService, PROPOSAL_TIMEOUT, adopted};
+use super::{LeaseService, PROPOSAL_TIMEOUT, adopted, endings};
 use crate::router::{PartitionRef, Router};
 use futures::future::join_all;
 use mareedb_ipc::planted;
@@ -12,6 +12,7 @@ use mareedb_ipc::world::wall_ms;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// The interval at which the leader checks for expiries. No new key or lease can expire sooner, given the minimum TTL
@@ -84,8 +85,10 @@ pub(crate) async fn expire_due(router: &Router, part: &PartitionRef) {
 /// expire anything early (LEASE-1).
 pub(crate) async fn run_expiry(service: Arc<LeaseService>) {
     // A backlog in one key space must not delay the other.
-    let [native, etcd] = [false, true].map(|is_etcd| poll_expiries(&service.router, is_etcd));
-    tokio::join!(biased; native, etcd, adopted::run_adopted_expiry(&service, POLL_INTERVAL));
+    let expired = Notify::new();
+    let [native, etcd] = [false, true].map(|is_etcd| poll_expiries(&service.router, is_etcd, &expired));
+    let endings = endings::run_endings(&service.router, &expired, POLL_INTERVAL);
+    tokio::join!(biased; native, etcd, endings, adopted::run_adopted_expiry(&service, POLL_INTERVAL));
 }
 
 /// Estimates when a partition's last entry was written, which may be up to one poll before this node noticed it.
@@ -99,7 +102,8 @@ fn last_entry_at(group: GroupId, status: &ReplicaStatus) -> Instant {
     now.checked_sub(age.min(POLL_INTERVAL)).unwrap_or(now)
 }
 
-async fn poll_expiries(router: &Router, is_etcd: bool) {
+/// Polls one key space. `expired` is notified when leases of the first partition may have expired.
+async fn poll_expiries(router: &Router, is_etcd: bool, expired: &Notify) {
     // Each partition's expiry clock and the time at which it reached that value.
     let mut clocks: BTreeMap<GroupId, (u64, Instant)> = BTreeMap::new();
     loop {
@@ -126,6 +130,9 @@ async fn poll_expiries(router: &Router, is_etcd: bool) {
                 // Other entries keep advancing the clock without expiring anything, so stagger an overdue expiry here.
                 sleep(if remaining.is_zero() { stagger } else { Duration::ZERO }).await;
                 expire_due(router, &part).await;
+                if part.is_first() {
+                    expired.notify_one();
+                }
             });
         }
         if !expiries.is_empty() {

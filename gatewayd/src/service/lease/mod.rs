@@ -1,6 +1,7 @@
 //! Grants, renews, revokes and reads leases. All authoritative state is in the log (ADR 41).
 
 mod adopted;
+mod endings;
 mod expiry;
 mod renewal_check;
 mod renewals;
@@ -14,7 +15,7 @@ use crate::router::leases::LeaseUse;
 use crate::router::{Router, lease_unknown};
 use crate::service::kv::KvService;
 use crate::service::kv::convert::check_ttl;
-use mareedb_api::{ApiError, v1};
+use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::stable::command::{Op, OpResult};
 use mareedb_ipc::wire::stable::local_query::LeaseStatus;
 use std::sync::Arc;
@@ -26,6 +27,13 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn to_lease(lease: &LeaseStatus) -> v1::Lease {
     v1::Lease { lease: lease.id, ttl_ms: lease.ttl_ms, expires_unix_ms: lease.unix_ms, ..v1::Lease::default() }
+}
+
+fn revocation_pending(cause: ApiError) -> ApiError {
+    ApiError::new(ErrorCode::OutcomeUnknown, cause.message).with_remedy(
+        "The revocation is recorded, and completes by itself once that partition is available. See maree-db-cli \
+         cluster status.",
+    )
 }
 
 /// Grants, renews, revokes and expires leases.
@@ -59,7 +67,7 @@ impl LeaseService {
         let (lease, deadline) = (request.lease, self.router.deadline(request.timeout_ms)?);
         let authorize = || async move { self.allow_renewal(caller, lease, deadline).await.map(|_| lease) };
         match self.renewals.renew(authorize, deadline).await? {
-            (0, _) => Err(lease_unknown(lease)),
+            (0, _) => self.router.await_end_of_lease(lease, deadline).await.and(Err(lease_unknown(lease))),
             (ttl_ms, _) => Ok(v1::Lease { lease, ttl_ms, ..v1::Lease::default() }),
         }
     }
@@ -79,19 +87,24 @@ impl LeaseService {
             entry.set_outcome(outcome.as_ref().map(|(revision, _)| *revision));
         }
         let (revision, mut result) = outcome?;
+        if result == Some(OpResult::Done) {
+            // The lease has keys in other partitions, which must close it first.
+            self.router.await_end_of_lease(request.lease, deadline).await.map_err(revocation_pending)?;
+            return Ok(v1::RevokeResponse { revision });
+        }
         // The lease is already revoked. If this loop fails, the leader deletes the remaining keys.
         while let Some(OpResult::Expire { more: true }) = result {
             let outcome = self.kv.write_one(Caller::internal(), "revoke", Op::ExpireDue, "", deadline).await;
             result = outcome.ok().and_then(|(_, result)| result);
         }
-        if self.router.is_partitioned() {
+        if self.router.is_partitioned() && !self.router.uses_tickets() {
             // If this fails, the leaders of the partitions delete the keys.
             let _ = self.revoke_adopted(request.lease, &grant.user, deadline).await;
         }
         Ok(v1::RevokeResponse { revision })
     }
 
-    /// Reads a lease from the first partition. Fails if its expiry or revocation has started.
+    /// Reads a lease from the first partition. Fails if it has ended.
     pub(crate) async fn live_lease(&self, lease: u64, deadline: Instant) -> Result<LeaseStatus, ApiError> {
         let first = self.router.leases_from(lease, 1, ReadConsistency::Linearizable, deadline).await?.pop();
         first.filter(|first| first.id == lease).ok_or_else(|| lease_unknown(lease))

@@ -3,6 +3,7 @@
 
 use super::buffer_budget::{BufferBudget, BufferShare};
 use super::catch_up::CatchUpQueue;
+use super::idle::IdlePartitions;
 use super::limits::Usage;
 use super::pages::PageWithAge;
 use super::sources::Sources;
@@ -57,6 +58,7 @@ pub(crate) struct Feeds {
     pub(super) usage: Arc<Mutex<Usage>>,
     pub(super) catch_up: CatchUpQueue,
     pub(super) sources: Mutex<Sources>,
+    pub(super) idle: IdlePartitions,
     item_reads: Semaphore,
     buffers: Arc<BufferBudget>,
 }
@@ -65,7 +67,7 @@ type Ranges = Vec<(Bytes, Bytes)>;
 
 /// A source of changes shared by all watches within one partition, or by watches of identical ranges across several.
 pub(super) struct Feed {
-    filter: Filter,
+    pub(super) filter: Filter,
     pub(super) watchers: Mutex<Watchers>,
     /// Whether the feed's partition was split, so its watches must move to other feeds.
     pub(super) is_outdated: AtomicBool,
@@ -73,7 +75,7 @@ pub(super) struct Feed {
 
 impl Feeds {
     pub(super) fn new(router: Arc<Router>, space: KeySpace, usage: Arc<Mutex<Usage>>) -> Arc<Feeds> {
-        let (running, catch_up, sources) = Default::default();
+        let (running, catch_up, sources, idle) = Default::default();
         // The budget is small in tests, so that watches fall behind it.
         let buffers = BufferBudget::new(if cfg!(test) { 2_000 } else { router.budgets.watch_feeds });
         Arc::new(Feeds {
@@ -84,6 +86,7 @@ impl Feeds {
             usage,
             catch_up,
             sources,
+            idle,
             item_reads: Semaphore::new(ITEM_READS_MAX),
         })
     }
@@ -124,7 +127,7 @@ impl Feeds {
             [part] => vec![(part.range.start.clone(), part.range.end.clone())],
             _ => spec.filter.ranges().to_vec(),
         };
-        let rebuild = Some(self.sources.lock().faulty_count());
+        let faulty_count = self.sources.lock().faulty_count();
         let mut running = self.running.lock();
         if self.router.shutdown.has_started() {
             return Err(about_to_stop());
@@ -135,13 +138,14 @@ impl Feeds {
                 watchers: Mutex::default(),
                 is_outdated: false.into(),
             });
-            feed.watchers.lock().reset(newest, rebuild);
+            feed.watchers.lock().reset(newest, Some(faulty_count));
             feed.watchers.lock().set_stale(age > STALE_AFTER);
             tokio::spawn(run(self.clone(), feed.clone(), parts.len(), age));
             feed
         });
+        let last_fault = self.sources.lock().last_fault(&feed.filter);
         let mut watchers = feed.watchers.lock();
-        watchers.check_rebuild(rebuild);
+        watchers.check_rebuild(Some(last_fault));
         Ok((feed.clone(), watchers.add(spec, from, waker)))
     }
 }

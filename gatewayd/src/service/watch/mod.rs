@@ -5,6 +5,7 @@
 mod buffer_budget;
 mod catch_up;
 mod feed;
+mod idle;
 mod index;
 mod limits;
 mod pages;
@@ -88,9 +89,10 @@ impl WatchService {
     }
 }
 
-/// Keeps checking the replicas that watches no longer read from.
-pub(crate) async fn check_former_sources(service: Arc<WatchService>) {
-    tokio::join!(sources::check_former(&service.feeds), sources::check_former(&service.etcd_feeds));
+/// Keeps checking the replicas that watches no longer read from, and closing revisions in idle partitions.
+pub(crate) async fn run_periodic_work(service: Arc<WatchService>) {
+    let idle = service.feeds.idle.keep_closing(&service.router);
+    tokio::join!(sources::check_former(&service.feeds), sources::check_former(&service.etcd_feeds), idle);
 }
 
 fn filter(request: &v1::WatchRequest) -> Result<Filter, ApiError> {
@@ -203,7 +205,7 @@ async fn start_revisions(
     if !service.router.is_issued(from, deadline).await? {
         return Err(unknown_revision(from, service.router.highest_seen()));
     }
-    // WATCH-7: advance all partitions to `from`, or a later write could get an earlier revision.
+    // WATCH-7: bring all partitions to `from`, or a later write could get an earlier revision.
     service.router.advance_all(ranges, from, deadline).await?;
     Ok((from, from))
 }

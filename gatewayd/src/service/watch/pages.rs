@@ -1,9 +1,9 @@
-//! Reads pages of changes. Changes from several partitions are merged up to the lowest of their clocks, and a clock
-//! that holds back a change is advanced.
+//! Reads pages of changes. Changes from several partitions are merged up to the lowest revision that all of them
+//! have reached. A partition that holds back a change closes that change's revision.
 
 use super::feed::Feeds;
 use super::space::KeySpace;
-use crate::router::{PartitionRef, local_query_error};
+use crate::router::{Closed, PartitionRef, local_query_error};
 use futures::StreamExt;
 use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
@@ -34,6 +34,14 @@ fn not_yet() -> LocalQueryError {
 fn extend(page: &mut ChangesPage, mut next: ChangesPage) {
     page.changes.append(&mut next.changes);
     *page = ChangesPage { changes: std::mem::take(&mut page.changes), ..next };
+}
+
+/// WATCH-7: extends a page that holds its replica's latest changes to a closed revision, but not beyond `until`.
+fn extend_to_closed(page: &mut ChangesPage, closed: Closed, until: Revision) {
+    if page.applied_index >= closed.index && page.upto.key.is_none() && page.upto.revision >= page.newest {
+        page.upto.revision = page.upto.revision.max(closed.revision.min(until));
+        page.newest = page.newest.max(closed.revision);
+    }
 }
 
 /// Returns the revision that all partitions must reach for the watch to advance, or `None` if it should wait for a
@@ -96,7 +104,8 @@ impl Feeds {
         deadline: Instant,
     ) -> Result<PageWithAge, ApiError> {
         loop {
-            if self.router.view().is_some_and(|view| view.is_missing_data || view.quarantine.is_some()) {
+            let parts = self.space.partitions_of(&self.router, query.filter.ranges());
+            if parts.iter().any(|part| self.router.lacks_data_of(part.group)) {
                 return Err(self.router.not_ready());
             }
             match self.try_changes(&query, false, deadline).await {
@@ -122,6 +131,9 @@ impl Feeds {
         let parts = self.space.partitions_of(&self.router, query.filter.ranges());
         if let [part] = &parts[..] {
             let page = self.page_of(part, query, query.after.clone(), waits, until).await?;
+            if waits && page.changes.is_empty() {
+                self.idle.add(&self.router, &parts);
+            }
             let age = self.router.age(part.group, page.applied_index);
             return Ok((page, age));
         }
@@ -144,6 +156,9 @@ impl Feeds {
                 waiting.push(wait(at, pages[at].upto.clone()));
             }
         }
+        if waits && pages.iter().all(|page| page.changes.is_empty()) {
+            self.idle.add(&self.router, &parts);
+        }
         // WATCH-7: progress must reach every revision that a read may have returned.
         if let Some(wanted) = target_revision(&pages, query.until, waits) {
             // Extend the deadline, because the wait may have used it up.
@@ -152,12 +167,11 @@ impl Feeds {
             for (part, page) in parts.iter().zip(&mut pages).filter(|(_, page)| {
                 (page.newest..wanted).contains(&page.upto.last_complete_revision()) && page.upto.key.is_none()
             }) {
-                moved.push(async move {
-                    self.router.advance(part.group, wanted, until).await.map_err(|_| not_yet())?;
-                    let next = self.page_of(part, query, page.upto.clone(), true, until).await?;
-                    extend(page, next);
-                    Ok::<_, LocalQueryError>(())
-                });
+                moved.push(self.extend_to(wanted, part, page, query, until));
+            }
+            if !moved.is_empty() && self.router.uses_tickets() {
+                // One ticket serves all partitions.
+                self.router.cover_with_ticket(wanted, until).await.map_err(|_| not_yet())?;
             }
             try_join_all(moved).await?;
         }
@@ -167,12 +181,52 @@ impl Feeds {
         Ok((merge(pages).ok_or_else(not_yet)?, age))
     }
 
-    /// Reads the changes of one partition after a position.
+    /// Brings a partition to the revision `wanted`, and appends its next changes to `page`.
+    async fn extend_to(
+        &self,
+        wanted: Revision,
+        part: &PartitionRef,
+        page: &mut ChangesPage,
+        query: &ChangesQuery,
+        until: Instant,
+    ) -> Result<(), LocalQueryError> {
+        if !self.router.uses_tickets() {
+            self.router.advance(part.group, wanted, until).await.map_err(|_| not_yet())?;
+            let next = self.page_of(part, query, page.upto.clone(), true, until).await?;
+            extend(page, next);
+            return Ok(());
+        }
+        let closed = self.router.close(part.group, wanted, until).await.map_err(|_| not_yet())?;
+        if page.applied_index < closed.index {
+            let next = self.read_page(part, query, (page.upto.clone(), closed.index), false, until).await?;
+            extend(page, next);
+        }
+        extend_to_closed(page, closed, query.until);
+        Ok(())
+    }
+
+    /// Reads the changes of one partition after a position, up to a revision that is known to be closed there.
     async fn page_of(
         &self,
         part: &PartitionRef,
-        changes_query: &ChangesQuery,
+        query: &ChangesQuery,
         after: Position,
+        waits: bool,
+        until: Instant,
+    ) -> Result<ChangesPage, LocalQueryError> {
+        let mut page = self.read_page(part, query, (after, 0), waits, until).await?;
+        if let Some(closed) = self.router.last_closed(part.group) {
+            extend_to_closed(&mut page, closed, query.until);
+        }
+        Ok(page)
+    }
+
+    /// Reads the changes of one partition after a position, from a replica that has applied `min_index`.
+    async fn read_page(
+        &self,
+        part: &PartitionRef,
+        changes_query: &ChangesQuery,
+        (after, min_index): (Position, u64),
         waits: bool,
         until: Instant,
     ) -> Result<ChangesPage, LocalQueryError> {
@@ -182,16 +236,16 @@ impl Feeds {
             filter: changes_query.filter.within(&part.range).ok_or_else(not_yet)?,
             ..*changes_query
         };
-        let local_query = LocalQuery { group, epoch: 0, min_index: 0, kind: LocalQueryKind::Changes(partition_query) };
+        let local_query = LocalQuery { group, epoch: 0, min_index, kind: LocalQueryKind::Changes(partition_query) };
         let response = self.router.query_node(node, local_query, waits, until).await;
-        self.sources.lock().record((group, node), &response);
+        self.sources.lock().record((group, node), &part.range, &response);
         let LocalQueryResponse::Changes(mut page) = response? else {
             return Err(not_yet());
         };
         if self.space == KeySpace::Native {
             self.router.observe_revision(page.newest);
         }
-        page.rebuild = Some(self.sources.lock().faulty_count());
+        page.rebuild = Some(self.sources.lock().last_fault(&changes_query.filter));
         let is_previous_missing = std::mem::take(&mut page.previous_omitted);
         if let Some(change) = page.changes.first_mut().filter(|_| is_previous_missing) {
             let before = Revision(change.revision.0 - 1);
@@ -238,6 +292,18 @@ mod tests {
             newest: Revision(9),
             rebuild: None,
         }
+    }
+
+    #[test]
+    fn watch_7_only_a_replica_that_has_applied_the_index_reaches_a_closed_revision() {
+        let reached = |upto, index, until| {
+            let mut page = page(5, "a", Position::after(Revision(upto)));
+            extend_to_closed(&mut page, Closed { revision: Revision(20), index }, Revision(until));
+            page.upto.revision.0
+        };
+        assert_eq!((reached(9, 1, 99), reached(9, 1, 15), reached(30, 1, 99)), (20, 15, 30));
+        assert_eq!(reached(9, 2, 99), 9, "the replica may lack a write");
+        assert_eq!(reached(6, 1, 99), 6, "the page ends before the replica's latest revision");
     }
 
     /// WATCH-1

@@ -4,11 +4,13 @@
 //! has lost leadership, so it is checked for as long as this node has watches.
 
 use super::feed::Feeds;
+use bytes::Bytes;
 use futures::future::join_all;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{
     ChangesQuery, Detail, Filter, LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse, Position,
 };
+use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::{GroupId, NodeId, Revision};
 use std::collections::HashMap;
 use std::time::Duration;
@@ -25,6 +27,8 @@ type Source = (GroupId, NodeId);
 struct SourceState {
     /// Identifies the replica's last rebuild.
     rebuild: Option<u64>,
+    /// The partition's keys when it was first read, which include those that splits have moved since.
+    range: KeyRange,
     queried_at: Instant,
 }
 
@@ -32,32 +36,53 @@ struct SourceState {
 pub(super) struct Sources {
     known: HashMap<Source, SourceState>,
     faulty_count: u64,
+    /// The number of the latest fault that affected each key range.
+    faults: HashMap<(Bytes, Bytes), u64>,
 }
 
 impl Sources {
-    /// Returns the number of replicas that were quarantined or rebuilt after being read. Watches are closed when it
-    /// changes.
+    /// Returns the number of replicas that were quarantined or rebuilt after being read.
     pub(super) fn faulty_count(&self) -> u64 {
         self.faulty_count
     }
 
-    /// Records a replica's response to a request for changes.
-    pub(super) fn record(&mut self, source: Source, response: &Result<LocalQueryResponse, LocalQueryError>) {
-        let is_faulty = match response {
+    /// Returns the number of the latest such replica that had keys of this filter, or 0. The watches of those keys are
+    /// closed when it increases.
+    pub(super) fn last_fault(&self, filter: &Filter) -> u64 {
+        let overlaps = |(start, end): &(Bytes, Bytes)| {
+            filter.within(&KeyRange { start: start.clone(), end: end.clone(), epoch: 0 }).is_some()
+        };
+        self.faults.iter().filter(|(range, _)| overlaps(range)).map(|(_, number)| *number).max().unwrap_or(0)
+    }
+
+    /// Records a replica's response to a request for the changes of a partition with this `range`.
+    pub(super) fn record(
+        &mut self,
+        source: Source,
+        range: &KeyRange,
+        response: &Result<LocalQueryResponse, LocalQueryError>,
+    ) {
+        let faulty = match response {
             Ok(LocalQueryResponse::Changes(page)) => {
-                let before =
-                    self.known.insert(source, SourceState { rebuild: page.rebuild, queried_at: Instant::now() });
+                let (rebuild, queried_at) = (page.rebuild, Instant::now());
+                let new = || SourceState { rebuild, range: range.clone(), queried_at };
+                let known = self.known.entry(source).or_insert_with(new);
+                known.queried_at = queried_at;
                 // A missing rebuild id is not a fault: a new replica on the same node has never been rebuilt.
-                page.rebuild.is_some() && before.is_some_and(|before| before.rebuild != page.rebuild)
+                let was_rebuilt = std::mem::replace(&mut known.rebuild, rebuild) != rebuild && rebuild.is_some();
+                was_rebuilt.then(|| known.range.clone())
             }
-            Err(LocalQueryError::Quarantined(_)) => self.known.remove(&source).is_some(),
+            Err(LocalQueryError::Quarantined(_)) => self.known.remove(&source).map(|known| known.range),
             Err(LocalQueryError::Read(ReadError::NoReplica(_))) => {
                 self.known.remove(&source);
-                false
+                None
             }
-            _ => false,
+            _ => None,
         };
-        self.faulty_count += u64::from(is_faulty);
+        if let Some(range) = faulty {
+            self.faulty_count += 1;
+            self.faults.insert((range.start, range.end), self.faulty_count);
+        }
     }
 
     /// Returns the least recently queried replicas that are due for a check, and marks them as queried.
@@ -97,5 +122,33 @@ async fn check(feeds: &Feeds, (group, node): Source) {
     });
     let local_query = LocalQuery { group, epoch: 0, min_index: 0, kind: query };
     let response = feeds.router.query_node(node, local_query, false, Instant::now() + CHECK_INTERVAL).await;
-    feeds.sources.lock().record((group, node), &response);
+    feeds.sources.lock().record((group, node), &KeyRange::full(), &response);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mareedb_ipc::wire::stable::local_query::ChangesPage;
+
+    /// WATCH-6, PART-9
+    #[test]
+    fn a_fault_affects_the_keys_that_were_read_from_the_replica_and_no_others() {
+        let (mut sources, source) = (Sources::default(), (GroupId(2), NodeId(1)));
+        let range = |end: &'static str| KeyRange { start: "m".into(), end: end.into(), epoch: 2 };
+        let page = ChangesPage {
+            changes: Vec::new(),
+            upto: Position::after(Revision(1)),
+            previous_omitted: false,
+            applied_index: 1,
+            newest: Revision(1),
+            rebuild: None,
+        };
+        sources.record(source, &range("y"), &Ok(LocalQueryResponse::Changes(page)));
+        // The partition is split before its replica is found to be damaged.
+        sources.record(source, &range("t"), &Err(LocalQueryError::Quarantined("damaged".into())));
+        let fault = |(start, end): (&'static str, &'static str)| {
+            sources.last_fault(&Filter::new(vec![(start.into(), end.into())], None))
+        };
+        assert_eq!([("a", "m"), ("n", "o"), ("u", "v"), ("y", "")].map(fault), [0, 1, 1, 0]);
+    }
 }

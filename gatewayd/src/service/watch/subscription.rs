@@ -187,7 +187,9 @@ impl Subscription {
 
     /// Moves the cursor to the end of a catch-up page, or to `until` if that is earlier.
     fn accept(&self, page: ChangesPage, until: Revision) -> Result<Batch, ApiError> {
-        let ChangesPage { mut changes, mut upto, rebuild, .. } = page;
+        let ChangesPage { mut changes, mut upto, .. } = page;
+        // A shared page may report a fault of other partitions.
+        let rebuild = Some(self.reservation.feeds.sources.lock().last_fault(&self.feed.filter));
         let mut watchers = self.feed.watchers.lock();
         if upto.revision > until {
             changes.retain(|change| change.revision <= until);

@@ -114,7 +114,7 @@ pub(super) struct Watchers {
     matched: Revision,
     /// The revision up to which each matching change is either buffered or marked as unbuffered for its watches.
     published: Revision,
-    /// Identifies the last rebuild of the replica that the changes were read from.
+    /// The number of the last replica fault that these watches have been closed for, or that preceded them.
     rebuild: Option<u64>,
     /// Whether this node may be out of date.
     pub(super) is_stale: bool,
@@ -125,7 +125,7 @@ pub(super) struct Watchers {
 }
 
 impl Watchers {
-    /// Resets to an empty state at revision `newest` of a replica whose last rebuild is `rebuild`.
+    /// Resets to an empty state at revision `newest` after the replica fault with the number `rebuild`.
     pub(super) fn reset(&mut self, newest: Revision, rebuild: Option<u64>) {
         *self = Watchers { next_id: self.next_id, matched: newest, published: newest, rebuild, ..Watchers::default() };
     }
@@ -260,14 +260,15 @@ impl Watchers {
     /// Closes all watches so that their clients list the keys again, because a faulty replica may have reported changes
     /// that never happened (WATCH-6).
     pub(super) fn invalidate(&mut self) {
-        let reason = "a replica that this node's watches have read from was quarantined or rebuilt, so earlier events \
+        let reason = "a replica that this watch may have read from was quarantined or rebuilt, so earlier events \
              may be wrong";
         self.close_all(&ApiError::new(ErrorCode::RevisionCompacted, reason).with_remedy(RELIST_REMEDY));
     }
 
-    /// Invalidates the watches if the replica was rebuilt. Call this with the `rebuild` field of every page.
+    /// Invalidates the watches after a new replica fault. Call this with the `rebuild` field of every page.
     pub(super) fn check_rebuild(&mut self, rebuild: Option<u64>) {
-        if std::mem::replace(&mut self.rebuild, rebuild) != rebuild && !planted("rebuild-ignored") {
+        if rebuild > self.rebuild && !planted("rebuild-ignored") {
+            self.rebuild = rebuild;
             self.invalidate();
         }
     }

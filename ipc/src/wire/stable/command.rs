@@ -1,13 +1,14 @@
 //! State machine commands and their outcomes.
 //!
-//! The payload of a normal log entry is a [`Stamp`] followed by a postcard-encoded [`Command`]. gatewayd encodes the
-//! command, consensusd prepends the stamp without decoding it, and storaged decodes both when it applies the entry.
-//! Payloads are stored on disk and sent between nodes, so enum variants may only be appended and fields never change
-//! (docs/formats/wire.md).
+//! The payload of a normal log entry is a [`Stamp`], an optional [`Ticket`] and a postcard-encoded [`Command`].
+//! gatewayd encodes the command, consensusd prepends the rest without decoding it, and storaged decodes all of it when
+//! it applies the entry. Payloads are stored on disk and sent between nodes, so enum variants may only be appended and
+//! fields never change (docs/formats/wire.md).
 
 pub use super::item::Item;
 
 use super::partition::Split;
+use super::ticket::Ticket;
 pub use super::txn::{Compare, CompareOp, CompareTarget, Move, Op, OpResult, Order, Take, Txn, TxnResult};
 use crate::wire::{GroupId, NodeId, RandomId, Revision, WireError, decode_first, decode_record, encode_into};
 use bytes::Bytes;
@@ -119,7 +120,8 @@ pub enum Command {
     },
     /// Removes a batch of the keys that a split left outside the group's range.
     Sweep,
-    /// Advances the group's clock to a revision that another group has issued.
+    /// Advances the group's clock to a revision that another group has issued. In the meta group, it raises the ceiling
+    /// of the tickets.
     Advance {
         /// The target revision. The value 0 advances the clock by one second, for recovery from a single surviving
         /// node.
@@ -163,7 +165,7 @@ pub struct ClientSignature {
 /// - 2: the group maintains a chain (TamperLock).
 /// - 3: [`WATCH_LEVEL`].
 /// - 4: [`PARTITION_LEVEL`].
-/// - 5: [`SCALE_LEVEL`].
+/// - 5: [`SCALE_LEVEL`] and [`TICKET_LEVEL`](super::ticket::TICKET_LEVEL).
 pub const LEVEL: u32 = 5;
 /// The format level from which an etcd write may read and delete any number of keys, each etcd lease ends in its own
 /// revision, and the events of an etcd revision are in the order of its operations.
@@ -188,20 +190,24 @@ const COMMAND_COUNT: u32 = 14;
 /// The variant tag of [`Command::BeginSplit`].
 const BEGIN_SPLIT: u8 = 9;
 
+/// Returns the ticket and the encoded command of a log entry's payload.
+pub fn after_stamp(payload: &[u8]) -> (Option<Ticket>, &[u8]) {
+    Ticket::split(payload.get(STAMP_BYTES..).unwrap_or_default())
+}
+
 /// Returns whether a log entry's payload is a [`Command::BeginSplit`], without decoding it.
 pub fn begins_split(payload: &[u8]) -> bool {
-    payload.get(STAMP_BYTES) == Some(&BEGIN_SPLIT)
+    after_stamp(payload).1.first() == Some(&BEGIN_SPLIT)
 }
 
 /// Returns whether a log entry's payload is a [`Command::EndSplit`], whose tag follows that of `BeginSplit`.
 pub fn ends_split(payload: &[u8]) -> bool {
-    payload.get(STAMP_BYTES) == Some(&(BEGIN_SPLIT + 1))
+    after_stamp(payload).1.first() == Some(&(BEGIN_SPLIT + 1))
 }
 
 /// Returns whether a log entry's payload holds a command that was added by a newer version.
 pub fn is_from_newer_version(payload: &[u8]) -> bool {
-    let command = payload.get(STAMP_BYTES..).unwrap_or_default();
-    decode_first::<u32>(command).is_ok_and(|(kind, _)| kind >= COMMAND_COUNT)
+    decode_first::<u32>(after_stamp(payload).1).is_ok_and(|(kind, _)| kind >= COMMAND_COUNT)
 }
 
 /// Settings that affect command outcomes. They are replicated through the log so that all replicas apply an entry with
@@ -311,6 +317,20 @@ pub enum Outcome {
     Restoring,
     /// The restore was rejected because the group has already been written to. Nothing was applied.
     NotEmpty,
+    /// The entry had no ticket, or one from which it could not take a revision. Nothing was applied, and the outcome is
+    /// not stored in the session. Since level 5.
+    NeedsTicket {
+        /// The revision that the next ticket must exceed.
+        above: Revision,
+    },
+}
+
+/// The variant tag of [`Outcome::NeedsTicket`].
+const NEEDS_TICKET: u8 = 17;
+
+/// Returns the revision of an encoded [`Outcome::NeedsTicket`], without decoding any other outcome.
+pub fn needed_ticket(outcome: &[u8]) -> Option<Revision> {
+    Some(decode_first(outcome.strip_prefix(&[NEEDS_TICKET])?).ok()?.0)
 }
 
 /// The leader's clock readings when it proposed a command. Stamps are the state machine's only source of time.
@@ -336,9 +356,15 @@ impl Stamp {
 
     /// Prepends the stamp to an encoded command.
     pub fn prepend_to(self, command: &[u8]) -> Bytes {
-        let mut out = Vec::with_capacity(STAMP_BYTES + command.len());
+        self.prepend_with(None, command)
+    }
+
+    /// Prepends the stamp and an optional ticket to an encoded command.
+    pub fn prepend_with(self, ticket: Option<Ticket>, command: &[u8]) -> Bytes {
+        let mut out = Vec::with_capacity(STAMP_BYTES + ticket.map_or(0, |_| Ticket::BYTES) + command.len());
         out.extend_from_slice(&self.revision.0.to_le_bytes());
         out.extend_from_slice(&self.elapsed_ms.to_le_bytes());
+        out.extend(ticket.into_iter().flat_map(Ticket::encode));
         out.extend_from_slice(command);
         Bytes::from(out)
     }
@@ -355,7 +381,7 @@ pub fn unstamp(payload: &Bytes) -> Result<(Stamp, Command), WireError> {
         return Err(WireError { expected: "stamped command", source: postcard::Error::DeserializeUnexpectedEnd });
     };
     let stamp = Stamp { revision: Revision(u64::from_le_bytes(*revision)), elapsed_ms: u32::from_le_bytes(*elapsed) };
-    Ok((stamp, decode_record(&payload.slice(STAMP_BYTES..))?))
+    Ok((stamp, decode_record(&payload.slice_ref(after_stamp(payload).1))?))
 }
 
 /// Encodes a command, without a stamp.
@@ -377,6 +403,24 @@ mod tests {
         let next = stamped(&[u8::try_from(COMMAND_COUNT).unwrap(), 0]);
         assert!(unstamp(&next).is_err() && is_from_newer_version(&next));
         assert!(!is_from_newer_version(&last[..STAMP_BYTES]));
+    }
+
+    #[test]
+    fn a_ticket_stands_between_the_stamp_and_the_command() {
+        let (stamp, ticket) = (Stamp::at(Revision(1)), Ticket { revision: Revision(0x4000), term: 3 });
+        let command = Command::EndSplit { child: GroupId(2) };
+        let payload = stamp.prepend_with(Some(ticket), &encode_command(&command));
+        assert_eq!(payload[STAMP_BYTES..], crate::testing::hex("7f 0040000000000000 0300000000000000 0a 02"));
+        assert_eq!((after_stamp(&payload).0, unstamp(&payload).unwrap()), (Some(ticket), (stamp, command)));
+        assert!(ends_split(&payload) && !is_from_newer_version(&payload));
+        assert!((0..payload.len()).all(|len| unstamp(&payload.slice(..len)).is_err()));
+    }
+
+    #[test]
+    fn a_missing_ticket_is_recognized_in_an_encoded_outcome() {
+        let needed = |outcome| needed_ticket(&crate::wire::encode(&outcome));
+        assert_eq!(needed(Outcome::NeedsTicket { above: Revision(300) }), Some(Revision(300)));
+        assert_eq!(needed(Outcome::LeaseUnknown { lease: 300 }), None);
     }
 
     #[test]

@@ -119,6 +119,7 @@ fn outcomes() {
         (Outcome::LeaseUnknown { lease: 5 }, "0e05"),
         (Outcome::Restoring, "0f"),
         (Outcome::NotEmpty, "10"),
+        (Outcome::NeedsTicket { above: Revision(5) }, "11 05"),
     ]);
 }
 
@@ -256,6 +257,27 @@ fn commands_and_operations_of_level_4() {
         (PartitionAction::Recover { group, lost: vec!["a".into()] }, "04 02 01 0161"),
         (PartitionAction::Place { group, nodes: vec!["a".into()] }, "05 02 01 0161"),
     ]);
+}
+
+#[test]
+fn shared_leases() {
+    use super::local_query::{LocalQueryKind, LocalQueryResponse};
+    use super::shared_lease::{Ending, LeaseStep, SharedLease};
+    let range = (letter("a"), letter("b"));
+    assert_encodings(vec![(Op::SharedLease(Box::new(LeaseStep::Close { leases: vec![4] })), "13 02 01 04")]);
+    assert_encodings(vec![
+        (LeaseStep::Share { lease: 4, range: range.clone() }, "00 04 0161 0162"),
+        (LeaseStep::Adopt { lease: 4, shared_at: Revision(5) }, "01 04 05"),
+        (LeaseStep::End { leases: vec![4], has_expired: true, ended_at: Some(Revision(5)) }, "03 0104 01 0105"),
+    ]);
+    assert_encodings(vec![(OpResult::LeasesEnded { leases: vec![4], more: false }, "0c 0104 00")]);
+    assert_encodings(vec![(Ending::Expired, "00"), (Ending::RevokedBy("u".into()), "01 0175")]);
+    assert_encodings(vec![
+        (LocalQueryKind::SharedLease { id: 4 }, "0f 04"),
+        (LocalQueryKind::EndingLeases { from: 4 }, "10 04"),
+    ]);
+    let lease = SharedLease { id: 4, first_end: letter("a"), adopters: vec![range], ending: Some(Ending::Expired) };
+    assert_encodings(vec![(LocalQueryResponse::SharedLeases(vec![lease]), "0e 01 04 0161 01 0161 0162 0100")]);
 }
 
 #[test]

@@ -79,6 +79,15 @@ impl Query {
             Query::Elections => None,
         }
     }
+
+    /// Makes the query read at a revision.
+    pub fn set_revision(&mut self, at: Revision) {
+        match self {
+            Query::Get { revision, .. } | Query::Range { revision, .. } => *revision = Some(at),
+            Query::Sorted(sorted) => sorted.revision = Some(at),
+            Query::Elections => {}
+        }
+    }
 }
 
 /// The result of a successful read.

@@ -5,6 +5,7 @@ use super::command::Item;
 use super::etcd::{Page, PageQuery, ScanPage, ScanQuery};
 use super::forwarded::ReadError;
 use super::restore::Record;
+use super::shared_lease::SharedLease;
 use crate::wire::{GroupId, RandomId, Revision};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -95,6 +96,18 @@ pub enum LocalQueryKind {
     Lease {
         /// The lease id.
         id: u64,
+    },
+    /// Returns where a lease may have keys, unless it has ended. The response is [`LocalQueryResponse::SharedLeases`].
+    /// Since level 5.
+    SharedLease {
+        /// The lease id.
+        id: u64,
+    },
+    /// Returns a page of the leases that wait to be closed in their adopters, in id order. The response is
+    /// [`LocalQueryResponse::SharedLeases`]. Since level 5.
+    EndingLeases {
+        /// The lowest lease id to return.
+        from: u64,
     },
 }
 
@@ -355,6 +368,8 @@ pub enum LocalQueryResponse {
     EtcdScan(ScanPage),
     /// The response to [`LocalQueryKind::Lease`], with the remaining milliseconds as of the last applied entry.
     Lease(Option<(LeaseStatus, u64)>),
+    /// The response to [`LocalQueryKind::SharedLease`] and [`LocalQueryKind::EndingLeases`].
+    SharedLeases(Vec<SharedLease>),
 }
 
 /// An error from a [`LocalQuery`].

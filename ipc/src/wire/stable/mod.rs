@@ -18,5 +18,7 @@ pub mod log;
 pub mod members;
 pub mod partition;
 pub mod restore;
+pub mod shared_lease;
 pub mod tamperlock;
+pub mod ticket;
 mod txn;

@@ -5,6 +5,7 @@ use super::etcd::{EtcdRequest, EtcdResult};
 use super::expiry::{KeyLifetime, OnExpiry};
 use super::log::KeyRange;
 use super::restore::RestoreStep;
+use super::shared_lease::LeaseStep;
 use crate::wire::Revision;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -202,6 +203,8 @@ pub enum Op {
     },
     /// A write to the key space of the etcd API. Since level 4.
     Etcd(Box<EtcdRequest>),
+    /// A step in sharing leases among partitions. It replaces [`Op::AdoptLease`] from level 5 on.
+    SharedLease(Box<LeaseStep>),
 }
 
 /// The parameters of [`Op::Take`].
@@ -258,13 +261,22 @@ impl Op {
             | Op::AbandonRestore
             | Op::AdoptLease { .. }
             | Op::ExpireLeases { .. }
-            | Op::Etcd(_) => None,
+            | Op::Etcd(_)
+            | Op::SharedLease(_) => None,
         }
     }
 
     /// Returns whether the set of written keys depends on the current state.
     pub fn writes_unnamed_keys(&self) -> bool {
-        matches!(self, Op::DeleteRange { .. } | Op::Take(_) | Op::Revoke { .. } | Op::ExpireDue | Op::Restore(_))
+        matches!(
+            self,
+            Op::DeleteRange { .. }
+                | Op::Take(_)
+                | Op::Revoke { .. }
+                | Op::ExpireDue
+                | Op::Restore(_)
+                | Op::SharedLease(_)
+        )
     }
 }
 
@@ -346,7 +358,8 @@ pub enum OpResult {
         /// The item's new key, if it was moved.
         moved_to: Option<Bytes>,
     },
-    /// The result of `Grant`, `Retain`, `AbandonRestore`, `AdoptLease` and `ExpireLeases`.
+    /// The result of `Grant`, `Retain`, `AbandonRestore`, `AdoptLease`, `ExpireLeases` and most lease steps. It is
+    /// also the result of revoking a shared lease, which has yet to be closed in its other partitions.
     Done,
     /// The result of `Renew`.
     Renew {
@@ -367,6 +380,13 @@ pub enum OpResult {
     },
     /// The result of `Etcd`. Since level 4.
     Etcd(EtcdResult),
+    /// The result of [`LeaseStep::End`]. Since level 5.
+    LeasesEnded {
+        /// The leases that this entry ended. An earlier one has ended the others.
+        leases: Vec<u64>,
+        /// Whether keys remain, which `ExpireDue` removes.
+        more: bool,
+    },
 }
 
 /// The result of a transaction.

@@ -46,11 +46,18 @@ pub(super) fn open_session(batch: &mut Batch, id: RandomId, node: NodeId, contex
 
 /// Returns the outcome that the session has stored for an already applied request.
 pub(super) fn stored_outcome(batch: &Batch, origin: SessionRef) -> Result<Bytes, StoreError> {
-    Ok(match batch.outcome(origin.session, origin.sequence)? {
-        Some(outcome) => outcome,
-        None if batch.session(origin.session).is_none() => encode(&Outcome::SessionUnknown).into(),
-        None => encode(&Outcome::BelowLowWater).into(),
-    })
+    if let Some(outcome) = batch.outcome(origin.session, origin.sequence)? {
+        return Ok(outcome);
+    }
+    let outcome = match batch.session(origin.session) {
+        None => Outcome::SessionUnknown,
+        // The outcome would still be stored if the request had been executed.
+        Some(session) if batch.state.uses_tickets() && origin.sequence >= session.low_water => {
+            Outcome::NeedsTicket { above: batch.state.clock }
+        }
+        Some(_) => Outcome::BelowLowWater,
+    };
+    Ok(encode(&outcome).into())
 }
 
 /// Executes a request unless it is a duplicate, and stores the outcome in its session.

@@ -20,7 +20,13 @@ pub(super) fn record(batch: &mut Batch, node: NodeId, cause: Cause, context: &Ap
     }
     batch.state.elected_term = context.term;
     let election = Election { term: context.term, node, cause };
-    batch.put(keys::election(context.revision), &election)?;
+    let mut at = context.revision;
+    if batch.state.uses_tickets() {
+        // This entry has no revision, and the previous leader's clock may have been ahead.
+        let later = batch.range(keys::election(at), after_prefix(b"v"), usize::MAX)?.pop();
+        at = later.and_then(|(key, _)| keys::parse_election(&key)).map_or(at, Revision::next);
+    }
+    batch.put(keys::election(at), &election)?;
     batch.state.elections += 1;
     if batch.state.elections > ELECTIONS_MAX {
         let oldest = batch.range(b"v".to_vec(), after_prefix(b"v"), 1)?;

@@ -7,16 +7,20 @@
 use super::batch::Batch;
 use super::txn::Abort;
 use super::write::{self, Cause};
-use super::{ApplyContext, bulk_delete};
+use super::{ApplyContext, bulk_delete, shared_leases};
 use crate::state::error::StoreError;
 use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::keys::{self, Due};
-use crate::state::records::{self, Lease, NEVER, StateRecord};
+use crate::state::records::{self, Adopters, Lease, NEVER, Sharing, StateRecord};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
+use mareedb_ipc::planted;
+use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, PARTITION_LEVEL, SCALE_LEVEL, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::etcd::history_bytes;
 use mareedb_ipc::wire::stable::expiry::{Expiry, KeyLifetime, OnExpiry};
+use mareedb_ipc::wire::stable::shared_lease::Ending;
+use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use std::ops::Bound;
 
 /// Grace period added to every TTL, for clients that count from the response rather than from their request.
@@ -42,6 +46,17 @@ const LOOK_AHEAD_MS: u64 = 5_000;
 const POSTPONE_MS: u64 = 30_000;
 /// Number of a lease's keys that are fetched at a time for removal.
 const LEASE_KEYS_BATCH_SIZE: usize = 64;
+
+/// The record of an adopted lease, which has no deadline of its own (LEASE-6).
+pub(super) const ADOPTED: Lease = Lease {
+    ttl_ms: 0,
+    due_ms: NEVER,
+    unix_ms: 0,
+    check_ms: NEVER,
+    has_expired: None,
+    user: String::new(),
+    sharing: None,
+};
 
 /// Advances the expiry clock by the elapsed time in an entry's stamp. The clock stops between two leaders (ADR 20), and
 /// during a restore or a split.
@@ -102,10 +117,19 @@ pub(crate) fn remaining_ms(state: &StateRecord, due_ms: u64, clock_ms: u64) -> u
     due_ms.saturating_sub(clock_ms).saturating_sub(grace_ms(state))
 }
 
-/// Returns a lease unless it has expired or was revoked, in which case some of its keys may still exist (LEASE-3).
+/// Returns a lease unless it is closed, has expired or was revoked, in which case some of its keys may still exist (LEASE-3).
 pub(super) fn live_lease(batch: &Batch, id: u64) -> Result<Option<Lease>, StoreError> {
     let lease = batch.read::<Lease>(&keys::lease(id))?;
-    Ok(lease.filter(|lease| lease.has_expired.is_none() || failpoint(Failpoint::EndingRenewed)))
+    Ok(lease.filter(|lease| {
+        (lease.has_expired.is_none() && lease.closed_at().is_none()) || failpoint(Failpoint::EndingRenewed)
+    }))
+}
+
+/// Returns whether new keys may attach to a lease. A partition that has inherited it in a split must adopt it first,
+/// because the first partition would not know to close it there (LEASE-8).
+fn accepts_keys(batch: &Batch, id: u64) -> Result<bool, StoreError> {
+    let must_adopt = batch.state.uses_tickets() && !batch.state.partition.owns_leases();
+    Ok(live_lease(batch, id)?.is_some_and(|lease| !must_adopt || lease.ttl_ms == ADOPTED.ttl_ms))
 }
 
 /// Computes the expiry of a key that is written now.
@@ -119,9 +143,7 @@ pub(super) fn for_new_version(
         KeyLifetime::Ttl(ttl_ms) => {
             Expiry { lease: 0, due_ms: due_after(&batch.state, ttl_ms), unix_ms: context.unix_ms + ttl_ms, on_expiry }
         }
-        KeyLifetime::Lease(lease) if live_lease(batch, lease)?.is_some() => {
-            Expiry { lease, on_expiry, ..Expiry::default() }
-        }
+        KeyLifetime::Lease(lease) if accepts_keys(batch, lease)? => Expiry { lease, on_expiry, ..Expiry::default() },
         KeyLifetime::Lease(lease) => return Err(Abort::Rejected(Outcome::LeaseUnknown { lease })),
     }))
 }
@@ -140,7 +162,7 @@ pub(crate) fn fill_lease_deadlines<'a>(
     Ok(())
 }
 
-fn add_due(batch: &mut Batch, at_ms: u64, target: Due<'_>) {
+pub(super) fn add_due(batch: &mut Batch, at_ms: u64, target: Due<'_>) {
     batch.replace(keys::due(at_ms, target), None, Some(Bytes::new()));
     let state = &mut batch.state.extension;
     state.due_ms = if state.due_pairs == 0 { at_ms } else { state.due_ms.min(at_ms) };
@@ -178,24 +200,29 @@ fn check_lease_limit(batch: &Batch) -> Result<(), Abort> {
     Ok(())
 }
 
-/// Adopts a lease owned by the first partition. An adopted lease has no deadline of its own (LEASE-6).
+/// Adopts a lease owned by the first partition.
 pub(super) fn adopt(batch: &mut Batch, id: u64) -> Result<OpResult, Abort> {
     match batch.read::<Lease>(&keys::lease(id))? {
-        Some(Lease { has_expired: Some(_), .. }) => return Err(Abort::Rejected(Outcome::LeaseUnknown { lease: id })),
+        Some(lease) if lease.has_expired.is_some() || lease.closed_at().is_some() => {
+            return Err(Abort::Rejected(Outcome::LeaseUnknown { lease: id }));
+        }
+        Some(inherited) if batch.state.uses_tickets() => unschedule_check(batch, id, &inherited),
         Some(_) => return Ok(OpResult::Done),
-        None => check_lease_limit(batch)?,
+        None => {
+            check_lease_limit(batch)?;
+            batch.state.extension.leases += 1;
+        }
     }
-    let lease = Lease { ttl_ms: 0, due_ms: NEVER, unix_ms: 0, check_ms: NEVER, has_expired: None, user: String::new() };
-    batch.put(keys::lease(id), &lease)?;
-    batch.state.extension.leases += 1;
+    batch.put(keys::lease(id), &ADOPTED)?;
     Ok(OpResult::Done)
 }
 
-/// Expires adopted leases. Their keys become due immediately.
+/// Expires adopted leases that the first partition no longer has. Their keys become due immediately.
 pub(super) fn expire_adopted(batch: &mut Batch, leases: &[u64]) -> Result<OpResult, StoreError> {
     for id in leases {
-        if let Some(mut lease) = live_lease(batch, *id)? {
+        if let Some(mut lease) = batch.read::<Lease>(&keys::lease(*id))?.filter(|lease| lease.has_expired.is_none()) {
             unschedule_check(batch, *id, &lease);
+            lease.sharing = lease.closed_at().map(Sharing::Ended);
             (lease.has_expired, lease.check_ms) = (Some(true), batch.state.extension.clock_ms);
             add_due(batch, lease.check_ms, Due::Lease(*id));
             batch.put(keys::lease(*id), &lease)?;
@@ -205,7 +232,7 @@ pub(super) fn expire_adopted(batch: &mut Batch, leases: &[u64]) -> Result<OpResu
 }
 
 /// Removes the `x` pair of a lease, if it has one.
-fn unschedule_check(batch: &mut Batch, id: u64, lease: &Lease) {
+pub(super) fn unschedule_check(batch: &mut Batch, id: u64, lease: &Lease) {
     if lease.check_ms != NEVER {
         remove_due(batch, lease.check_ms, Due::Lease(id));
     }
@@ -238,8 +265,14 @@ pub(super) fn add_lease(
     context: &ApplyContext,
 ) -> Result<(), StoreError> {
     let due_ms = due_after(&batch.state, remaining_ms);
-    let lease =
-        Lease { ttl_ms, due_ms, unix_ms: context.unix_ms + remaining_ms, check_ms: due_ms, has_expired: None, user };
+    let state = &batch.state;
+    // The partitions of a restore adopt its leases without telling the first one.
+    let knows_adopters = state.level >= TICKET_LEVEL
+        && state.etcd.is_none()
+        && !(state.extension.is_restoring() && state.partition.range.is_some());
+    let sharing = knows_adopters.then(|| Sharing::Live(Adopters::default()));
+    let unix_ms = context.unix_ms + remaining_ms;
+    let lease = Lease { ttl_ms, due_ms, unix_ms, check_ms: due_ms, has_expired: None, user, sharing };
     batch.put(keys::lease(id), &lease)?;
     add_due(batch, due_ms, Due::Lease(id));
     batch.state.extension.leases = batch.state.extension.leases.saturating_add(1);
@@ -265,15 +298,20 @@ pub(super) fn revoke(batch: &mut Batch, id: u64) -> Result<OpResult, Abort> {
     let Some(lease) = live_lease(batch, id)? else {
         return Err(Abort::Rejected(Outcome::LeaseUnknown { lease: id }));
     };
+    if shared_leases::begin_ending(batch, id, &lease, Ending::RevokedBy(batch.user.clone()))? {
+        return Ok(OpResult::Done);
+    }
     let is_removed = remove_lease(batch, id, Lease { has_expired: Some(false), ..lease })?;
     Ok(OpResult::Expire { more: !is_removed })
 }
 
 /// Expires a key and performs its `on_expiry` put. Returns `false` if this must be deferred to the next entry.
+///
+/// `ended_at` is the revision at which the key's lease ended, if it was shared with other partitions.
 fn expire_key(
     batch: &mut Batch,
     key: &[u8],
-    cause: Cause,
+    (cause, ended_at): (Cause, Option<Revision>),
     matches_expiry: impl Fn(&Expiry) -> bool,
 ) -> Result<bool, StoreError> {
     if !batch.state.partition.owns(key) {
@@ -291,7 +329,14 @@ fn expire_key(
     };
     // Behave as if this key had expired first and its put had been overwritten. Otherwise thousands of keys with the
     // same target would need one entry each.
-    let expiry_put = expiry.on_expiry.filter(|put| !batch.written.put_on_expiry.contains(&put.key));
+    let mut expiry_put = expiry.on_expiry.filter(|put| !batch.written.put_on_expiry.contains(&put.key));
+    // LEASE-9: the same holds if the target was written after the lease had ended, perhaps by the holder's successor.
+    if let Some((put, ended_at)) = expiry_put.as_ref().zip(ended_at)
+        && write::current(batch, &put.key)?.is_some_and(|target| target.modified > ended_at)
+        && !planted("on-expiry-overwrites")
+    {
+        expiry_put = None;
+    }
     if batch.written.is_full() || expiry_put.as_ref().is_some_and(|put| batch.written.contains(&put.key)) {
         return Ok(false);
     }
@@ -308,8 +353,9 @@ fn expire_key(
 }
 
 /// Removes an expired or revoked lease and its keys. Returns `false` if keys remain for the next entry.
-fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, StoreError> {
+pub(super) fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, StoreError> {
     let cause = if lease.has_expired == Some(true) { Cause::Expiry } else { Cause::Request };
+    let ended_at = if let Some(Sharing::Ended(at)) = lease.sharing { Some(at) } else { None };
     unschedule_check(batch, id, &lease);
     let mut from = keys::leased(id, b"");
     let to = after_prefix(&from);
@@ -322,7 +368,7 @@ fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, St
             }
             let key =
                 keys::parse_leased(pair).ok_or_else(|| StoreError::Damaged("invalid key in the lease index".into()))?;
-            if !expire_key(batch, key, cause, |expiry| expiry.lease == id)? {
+            if !expire_key(batch, key, (cause, ended_at), |expiry| expiry.lease == id)? {
                 lease.check_ms = lease.check_ms.min(batch.state.extension.clock_ms);
                 add_due(batch, lease.check_ms, Due::Lease(id));
                 batch.put(keys::lease(id), &lease)?;
@@ -334,8 +380,10 @@ fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, St
         };
         from = [&last[..], &[0]].concat();
     }
-    batch.remove(keys::lease(id))?;
-    batch.state.extension.leases = batch.state.extension.leases.saturating_sub(1);
+    if !shared_leases::remember_ended(batch, id, lease)? {
+        batch.remove(keys::lease(id))?;
+        batch.state.extension.leases = batch.state.extension.leases.saturating_sub(1);
+    }
     Ok(true)
 }
 
@@ -383,6 +431,9 @@ fn check_lease(batch: &mut Batch, id: u64, history_bytes_max: Option<u64>) -> Re
         batch.put(keys::lease(id), &lease)?;
         return Ok(true);
     }
+    if lease.has_expired.is_none() && shared_leases::begin_ending(batch, id, &lease, Ending::Expired)? {
+        return Ok(true);
+    }
     lease.has_expired.get_or_insert(true);
     remove_lease(batch, id, lease)
 }
@@ -409,7 +460,7 @@ pub(super) fn expire_due(batch: &mut Batch, history_bytes_max: Option<u64>) -> R
         let is_done = match target {
             _ if at_ms > now_ms || number == checks_max || batch.written.is_full() => false,
             _ if ends_one && !batch.written.is_empty() => false,
-            Due::Key(key) => expire_key(batch, key, Cause::Expiry, |it| (it.lease, it.due_ms) == (0, at_ms))?,
+            Due::Key(key) => expire_key(batch, key, (Cause::Expiry, None), |it| (it.lease, it.due_ms) == (0, at_ms))?,
             Due::Lease(id) => check_lease(batch, id, history_bytes_max)?,
         };
         if !is_done {

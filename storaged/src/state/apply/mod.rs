@@ -15,7 +15,9 @@ pub(super) mod etcd;
 pub(super) mod expiry;
 mod restore;
 mod retained_prefixes;
+mod revision;
 pub(super) mod sessions;
+pub(super) mod shared_leases;
 pub(super) mod split;
 pub(super) mod txn;
 pub(super) mod write;
@@ -23,12 +25,11 @@ pub(super) mod write_cache;
 
 use super::chain::Chain;
 use super::error::StoreError;
-use super::records::{StateRecord, retention};
+use super::records::retention;
 use batch::Batch;
 use bytes::Bytes;
-use mareedb_config::bounds::TTL_MS_MAX;
 use mareedb_ipc::wire::stable::command::{
-    Command, IdempotencyKey, LEVEL, Outcome, PARTITION_LEVEL, Rules, SCALE_LEVEL, Stamp, WATCH_LEVEL,
+    Command, IdempotencyKey, LEVEL, Outcome, PARTITION_LEVEL, Rules, SCALE_LEVEL, Stamp, WATCH_LEVEL, after_stamp,
     is_from_newer_version, unstamp,
 };
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
@@ -36,13 +37,15 @@ use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, SealMark};
 use mareedb_ipc::wire::{Revision, encode};
 use mareedb_ipc::world::{Failpoint, failpoint, wall_ms};
 use mareedb_trust::leaf::Kind;
+use revision::{Clocking, clocking, is_write};
 
 /// The shortest `limits.session_ttl_ms` that any release accepts.
 const SESSION_TTL_MS_MIN: u64 = 120_000;
 
 /// The context in which an entry is applied.
 pub(super) struct ApplyContext<'a> {
-    /// The entry's hybrid logical time, which is its revision except in the etcd key space.
+    /// The entry's hybrid logical time, which is its revision except in the etcd key space and for an entry that
+    /// leaves the clock unchanged.
     pub(super) revision: Revision,
     /// Logged time in ms.
     pub(super) logged_ms: u64,
@@ -78,21 +81,6 @@ fn decode_entry(entry: &LogEntry, payload: &Bytes) -> Result<(Stamp, Command), S
     }
 }
 
-/// Returns the minimum revision that a command requires (PART-6). A value that no cluster could have issued is capped,
-/// so that revisions cannot be exhausted.
-fn min_revision(state: &StateRecord, command: &Command, stamp: Stamp) -> Revision {
-    let wanted = match command {
-        _ if state.level < PARTITION_LEVEL => 0,
-        Command::Advance { to: Revision(0) } => {
-            return Revision(state.clock.0.saturating_add(Revision::from_unix_ms(1_000).0));
-        }
-        Command::Advance { to } => to.0,
-        Command::WriteAfter { after, .. } => after.0.saturating_add(1),
-        _ => 0,
-    };
-    Revision(wanted.min(stamp.revision.0.saturating_add(Revision::from_unix_ms(2 * TTL_MS_MAX).0)))
-}
-
 /// Applies an entry. Returns the outcome if it is a command.
 pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Result<Option<Bytes>, StoreError> {
     let outcome = match &entry.body {
@@ -113,17 +101,12 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
         EntryBody::Normal(payload) => {
             let (stamp, command) = decode_entry(entry, payload)?;
             let hybrid = batch.state.etcd.map_or(batch.state.clock, |etcd| etcd.hybrid);
-            let next = hybrid
-                .0
-                .checked_add(1)
-                .ok_or_else(|| StoreError::Damaged(format!("entry {}: revisions are exhausted", entry.position)))?;
-            let minimum = min_revision(&batch.state, &command, stamp);
-            let mut revision = minimum.max(match command {
-                // Advance no further than requested, or clocks that follow each other would never converge.
-                Command::Advance { .. } if batch.state.level >= PARTITION_LEVEL => hybrid,
-                // LIN-3: the revision exceeds all earlier ones, regardless of the leader's clock.
-                _ => Revision(stamp.revision.0.max(next)),
-            });
+            if hybrid.0 == u64::MAX {
+                return Err(StoreError::Damaged(format!("entry {}: revisions are exhausted", entry.position)));
+            }
+            let clocking =
+                clocking(&batch.state, hybrid, (stamp, after_stamp(payload).0, entry.position.term), &command);
+            let mut revision = if let Clocking::At(revision) = clocking { revision } else { hybrid };
             let narrowed = batch.state.partition.range.clone();
             let range = narrowed.as_ref().unwrap_or(range);
             if failpoint(Failpoint::ClockInApply) {
@@ -137,7 +120,7 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
                 batch.state.logged_ms += if hybrid.0 > 0 { jump } else { 0 };
             }
             let context = ApplyContext {
-                revision,
+                revision: if clocking == Clocking::Unchanged { revision.max(stamp.revision) } else { revision },
                 logged_ms: batch.state.logged_ms,
                 unix_ms: stamp.revision.unix_ms(),
                 index: entry.position.index,
@@ -146,8 +129,8 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
                 rules: batch.state.rules.clone(),
             };
             expiry::advance_clock(&mut batch.state, stamp.elapsed_ms);
-            if let Command::Raise { level } = command
-                && level >= WATCH_LEVEL
+            if let (Command::Raise { level }, Clocking::At(_)) = (&command, clocking)
+                && *level >= WATCH_LEVEL
                 && batch.state.level < WATCH_LEVEL
             {
                 if batch.state.etcd.is_some() {
@@ -155,7 +138,7 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
                     batch.state.extension.changes_since = batch.state.oldest;
                 } else {
                     // Every write has a session, and a session can expire only after some time has been logged.
-                    let expiry_ms = if level >= SCALE_LEVEL { SESSION_TTL_MS_MIN } else { 0 };
+                    let expiry_ms = if *level >= SCALE_LEVEL { SESSION_TTL_MS_MIN } else { 0 };
                     batch.state.extension.is_written = before.0 > expiry_ms || batch.sessions().next().is_some();
                     batch.state.extension.changes_since = revision;
                 }
@@ -163,14 +146,11 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
             if !batch.state.partition.is_frozen() {
                 dedup::expire_keys(batch, &context)?;
             }
-            let kind = match command {
-                Command::Write { .. }
-                | Command::Signed { .. }
-                | Command::WriteBy { .. }
-                | Command::WriteAfter { .. } => Kind::Write,
-                _ => Kind::Other,
+            let kind = if is_write(&command) { Kind::Write } else { Kind::Other };
+            let outcome = match clocking {
+                Clocking::NeedsTicket(above) => encode(&Outcome::NeedsTicket { above }).into(),
+                Clocking::At(_) | Clocking::Unchanged => run(batch, command, &context)?,
             };
-            let outcome = run(batch, command, &context)?;
             if !batch.state.partition.is_frozen() && batch.state.has_history_limit() {
                 retention::advance(&mut batch.state, before);
             }

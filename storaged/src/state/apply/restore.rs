@@ -30,6 +30,11 @@ const CLOCK_MARGIN_MS: u64 = 60_000;
 /// The highest revision at which the etcd key space can be restored. It leaves room below etcd's signed maximum.
 const ETCD_REVISION_MAX: u64 = 1 << 62;
 
+/// Returns a revision above those of the old cluster, or `None` if they are implausibly far ahead of `unix_ms`.
+pub(super) fn old_revisions_end(step: &RestoreStep, unix_ms: u64) -> Option<Revision> {
+    (step.above_unix_ms <= unix_ms + TTL_MS_MAX).then(|| Revision::from_unix_ms(step.above_unix_ms + CLOCK_MARGIN_MS))
+}
+
 pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext) -> Result<OpResult, Abort> {
     let state = &batch.state.extension;
     let is_abandoned = batch.state.partition.has_abandoned_restore;
@@ -41,7 +46,7 @@ pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext
         None if is_unused => Restore { backup: step.backup, records: 0, is_complete: false },
         _ => return Err(Abort::Rejected(Outcome::NotEmpty)),
     };
-    if !restore.is_complete && step.above_unix_ms > context.unix_ms + TTL_MS_MAX {
+    if !restore.is_complete && old_revisions_end(step, context.unix_ms).is_none() {
         return Err(Abort::invalid("the backup's revisions are more than ten years ahead of this cluster's clock"));
     }
     if is_abandoned {
@@ -56,7 +61,8 @@ pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext
         let new = new_records(&restore, step)?;
         check(batch, new.unwrap_or_default(), above, context)?;
         let moves_clock = !failpoint(Failpoint::RestoreKeepsClock);
-        if moves_clock {
+        // A partition that uses tickets accepts its last step only with a ticket that is high enough.
+        if moves_clock && !batch.state.uses_tickets() {
             batch.state.clock = batch.state.clock.max(above);
         }
         add_all(batch, &mut restore, new, step.is_last, context)?;
@@ -185,11 +191,12 @@ fn invalid_item(item: &Item, above: Revision, has_lease: bool) -> Option<String>
         .or_else(|| validation::invalid_on_expiry(expiry?.on_expiry.as_ref()?))
 }
 
-/// DET-1: returns whether these bytes are the result of a native transaction. Release 0.2.0 cannot decode an etcd
-/// result, so its replicas reject one, and this replica must do the same.
+/// DET-1: returns whether these bytes are the result of a native transaction. Earlier releases cannot decode the
+/// later kinds of result, so their replicas reject them, and this replica must do the same.
 fn is_native_result(outcome: &[u8]) -> bool {
     let Ok(Outcome::Done(done)) = records::read(outcome) else { return false };
-    !done.results.iter().any(|result| matches!(result, OpResult::Etcd(_))) || planted("etcd-result-restored")
+    !done.results.iter().any(|result| matches!(result, OpResult::Etcd(_) | OpResult::LeasesEnded { .. }))
+        || planted("etcd-result-restored")
 }
 
 /// Returns whether the etcd key space can contain a record. Its first write has revision 2.

@@ -3,7 +3,7 @@
 
 use super::batch::Batch;
 use super::bulk_delete::BulkDelete;
-use super::{expiry, retained_prefixes};
+use super::{expiry, retained_prefixes, shared_leases};
 use crate::state::error::StoreError;
 use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::keys;
@@ -258,6 +258,9 @@ pub(super) fn delete_any(batch: &mut Batch, key: &Bytes, raw: Bytes) -> Result<(
 /// Removes a key that belongs to another partition, without recording a change. `raw` is its encoded version.
 pub(super) fn remove_foreign(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
     let old = VersionRef::decode(raw)?;
+    if let Some(expiry) = old.expiry.as_ref().filter(|expiry| expiry.lease != 0) {
+        shared_leases::on_key_moved(batch, expiry.lease, key)?;
+    }
     if raw.len() >= large_bytes() {
         // Garbage collection of the history is what releases the value in its value file (SM-13).
         supersede(batch, key, &old, raw, batch.state.clock)?;

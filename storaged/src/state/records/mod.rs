@@ -4,9 +4,11 @@
 pub(super) mod change_list;
 pub(super) mod chunk;
 pub(super) mod digest;
+mod lease;
 pub(super) mod retention;
 mod validation;
 
+pub(super) use lease::{Adopters, Lease, Sharing};
 pub(super) use validation::is_valid_record;
 
 use super::chain::Chain;
@@ -21,6 +23,7 @@ use mareedb_ipc::wire::stable::expiry::Expiry;
 use mareedb_ipc::wire::stable::log::{KeyRange, SnapshotMeta};
 use mareedb_ipc::wire::stable::partition::SplitRejection;
 use mareedb_ipc::wire::stable::tamperlock::CHAIN_LEVEL;
+use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::{GroupId, NodeId, Revision, decode, decode_first, encode_into};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -124,24 +127,6 @@ impl Version {
             by: self.user,
         })
     }
-}
-
-/// A lease. Times are on the expiry clock unless stated otherwise.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Lease {
-    pub(super) ttl_ms: u64,
-    /// The deadline at which the lease expires unless it is renewed.
-    pub(super) due_ms: u64,
-    /// The deadline on the leader's wall clock.
-    pub(super) unix_ms: u64,
-    /// The time of the lease's `x` pair, which a renewal does not move. It is [`NEVER`] for an adopted lease, which has
-    /// no such pair.
-    pub(super) check_ms: u64,
-    /// `None` while the lease is live. While its keys are being removed, `Some(true)` if it expired and `Some(false)`
-    /// if it was revoked.
-    pub(super) has_expired: Option<bool>,
-    /// The user who granted the lease, or empty if unknown.
-    pub(super) user: String,
 }
 
 /// A prefix whose history is retained longer than that of other keys.
@@ -362,6 +347,11 @@ impl StateRecord {
     /// Returns whether this is the etcd group at a format level without limits on the size of a write.
     pub(super) fn is_scaled_etcd(&self) -> bool {
         self.etcd.is_some() && self.level >= SCALE_LEVEL
+    }
+
+    /// Returns whether this is a partition of a split cluster that takes its revisions from tickets (ADR 55).
+    pub(super) fn uses_tickets(&self) -> bool {
+        self.level >= TICKET_LEVEL && self.partition.range.is_some()
     }
 
     /// Returns whether history expires with time. Otherwise it is kept until an etcd client compacts it.

@@ -52,9 +52,10 @@ fn record(key: &[u8], value: &Bytes, state: &StateRecord, point: &BackupPoint) -
         b'l' => {
             // An expired or revoked lease is restored briefly, because it still has keys.
             let lease: Lease = records::read(value)?;
-            let remaining_ms = lease
-                .has_expired
-                .map_or(expiry::remaining_ms(state, expiry::lease_end_ms(state, &lease), point.clock_ms), |_| 0);
+            let remaining_ms = match lease.has_expired.is_some() || lease.closed_at().is_some() {
+                true => 0,
+                false => expiry::remaining_ms(state, expiry::lease_end_ms(state, &lease), point.clock_ms),
+            };
             Some(Record::Lease {
                 id: keys::parse_lease(key).ok_or_else(damaged)?,
                 ttl_ms: lease.ttl_ms,

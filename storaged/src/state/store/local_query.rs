@@ -2,29 +2,21 @@
 //! backup pages.
 
 use super::Store;
-use crate::state::apply::expiry;
+use super::lease_queries::{ITEM_OVERHEAD_BYTES, ending_leases, lease, lease_items, lease_keys, leases, shared_lease};
 use crate::state::error::StoreError;
-use crate::state::keys::{self, KEY_BYTES_MAX};
+use crate::state::keys::KEY_BYTES_MAX;
 use crate::state::read::changes;
-use crate::state::read::query::{self, Limits, View};
-use crate::state::records::{self, Lease};
+use crate::state::read::query::View;
 use crate::state::replica::{Replica, check_length};
-use crate::state::tree::after_prefix;
-use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{PARTITION_LEVEL, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::etcd::ScanQuery;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{
-    LeaseStatus, LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse, ReplicaStatus,
+    LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse, ReplicaStatus,
 };
-use std::ops::Bound;
 
 /// Maximum size of a response with more than one item.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// Maximum fixed overhead of a lease or key in a response.
-const ITEM_OVERHEAD_BYTES: usize = 32;
-/// Maximum number of a lease's items per response.
-const LEASE_ITEMS_MAX: usize = 256;
 
 impl Store {
     /// Executes a local query, limiting the response to fit a message of `message_bytes`. Returns
@@ -150,6 +142,12 @@ impl Store {
                 replica.scan_etcd(view, request, bytes_max)?.map(LocalQueryResponse::EtcdScan).map_err(Into::into)
             }
             LocalQueryKind::Lease { id } => Ok(lease(replica, &view, *id)?),
+            LocalQueryKind::SharedLease { id } => {
+                Ok(LocalQueryResponse::SharedLeases(Vec::from_iter(shared_lease(&view, *id)?)))
+            }
+            LocalQueryKind::EndingLeases { from } => {
+                Ok(LocalQueryResponse::SharedLeases(ending_leases(&view, *from, bytes_max)?))
+            }
             LocalQueryKind::BeginBackup => {
                 Ok(LocalQueryResponse::BeginBackup(self.begin_backup(local_query.group, local_query.min_index)?))
             }
@@ -184,66 +182,4 @@ pub(in crate::state) fn status(replica: &Replica, view: &View) -> ReplicaStatus 
             retained: retained.map(|it| (it.prefix.clone(), it.history_ms, view.oldest_of(&it.prefix).0)).collect(),
         }
     })
-}
-
-fn lease(replica: &Replica, view: &View, id: u64) -> Result<LocalQueryResponse, StoreError> {
-    let lease = view.pin.get(&keys::lease(id))?.map(|raw| records::read::<Lease>(&raw)).transpose()?;
-    Ok(LocalQueryResponse::Lease(lease.filter(|it| it.has_expired.is_none()).map(|it| {
-        let remaining_ms = replica.with_state(|state| {
-            expiry::remaining_ms(state, expiry::lease_end_ms(state, &it), state.extension.clock_ms)
-        });
-        (LeaseStatus { id, ttl_ms: it.ttl_ms, unix_ms: it.unix_ms, by: it.user }, remaining_ms)
-    })))
-}
-
-fn leases(view: &View, from: u64, limit: usize) -> Result<LocalQueryResponse, StoreError> {
-    let mut found = Vec::new();
-    for pair in view.pin.range(Bound::Included(keys::lease(from)), after_prefix(b"l")) {
-        if found.len() >= limit {
-            break;
-        }
-        let (key, value) = pair?;
-        let id = keys::parse_lease(&key).ok_or_else(|| StoreError::Damaged("invalid lease key".into()))?;
-        let Lease { ttl_ms, unix_ms, has_expired, user: by, .. } = records::read(&value)?;
-        if has_expired.is_none() {
-            found.push(LeaseStatus { id, ttl_ms, unix_ms, by });
-        }
-    }
-    Ok(LocalQueryResponse::Leases(found))
-}
-
-/// Returns a lease's keys in this partition, starting at `from`.
-fn keys_of_lease<'a>(
-    view: &'a View,
-    lease: u64,
-    from: &[u8],
-) -> impl Iterator<Item = Result<Bytes, StoreError>> + use<'a> {
-    let pairs = view.pin.range(Bound::Included(keys::leased(lease, from)), after_prefix(&keys::leased(lease, b"")));
-    let all = pairs.map(|pair| {
-        let (pair, _) = pair?;
-        let key =
-            keys::parse_leased(&pair).ok_or_else(|| StoreError::Damaged("invalid key in the lease index".into()))?;
-        Ok(Bytes::copy_from_slice(key))
-    });
-    all.filter(|key| key.as_ref().map_or(true, |key: &Bytes| view.check_range(|range| range.contains(key)).is_ok()))
-}
-
-fn lease_keys(view: &View, lease: u64, limit: usize, bytes_max: usize) -> Result<LocalQueryResponse, StoreError> {
-    let (mut found, mut bytes) = (Vec::new(), 0);
-    for key in keys_of_lease(view, lease, b"") {
-        let key = key?;
-        bytes += key.len() + ITEM_OVERHEAD_BYTES;
-        if found.len() >= limit || bytes > bytes_max {
-            return Ok(LocalQueryResponse::LeaseKeys(found, true));
-        }
-        found.push(key);
-    }
-    Ok(LocalQueryResponse::LeaseKeys(found, false))
-}
-
-fn lease_items(view: &View, lease: u64, from: &[u8], bytes_max: usize) -> Result<LocalQueryResponse, StoreError> {
-    let items = keys_of_lease(view, lease, from);
-    let items = items.filter_map(|key| key.and_then(|key| query::get(&view.pin, &key, None, true)).transpose());
-    let limits = Limits { items: LEASE_ITEMS_MAX, bytes: bytes_max / 2, keys_only: true };
-    query::page(items, &limits).map(|(items, more)| LocalQueryResponse::LeaseItems(items, more))
 }

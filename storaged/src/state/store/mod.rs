@@ -5,6 +5,7 @@ mod ballast;
 mod disk_reserve;
 mod etcd_usage;
 mod integrity_checks;
+mod lease_queries;
 mod lifecycle;
 pub(super) mod local_query;
 mod open;

@@ -193,6 +193,7 @@ impl Store {
                     is_splitting: partition.splitting.is_some(),
                     is_sweeping: partition.sweep_from.is_some(),
                     cloneable_children: clones.chain(cloneable_child(partition)).collect(),
+                    ticket_clock: state.uses_tickets().then_some(state.clock),
                 })
             })
         };

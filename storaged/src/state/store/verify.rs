@@ -9,7 +9,7 @@ use crate::state::options::StoreOptions;
 use crate::state::replica::Replica;
 use crate::state::seal::Sealing;
 use crate::state::tree::scrub::Content;
-use mareedb_ipc::wire::stable::command::{Command, Op, unstamp};
+use mareedb_ipc::wire::stable::command::{Command, Op, after_stamp, unstamp};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, Step};
 use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
 use mareedb_ipc::wire::tamperlock::{ChainQuery, ChainQueryResponse};
@@ -142,12 +142,14 @@ impl Store {
     /// Returns an error if an entry cannot have produced its leaf.
     pub fn verify_leaves(&self, group: GroupId, entries: &[LogEntry]) -> Result<u64, StoreError> {
         let replica = self.replica(group)?;
+        // The revisions of the etcd group count changes, and those of a split cluster come from tickets.
+        let follows_clock = !group.is_etcd() && !replica.with_state(|state| state.uses_tickets());
         let mut compared = 0;
         for entry in entries {
             let Some((number, leaf)) = leaf_of(&replica, entry.position.index)? else {
                 continue;
             };
-            if !may_be_leaf_of(&leaf, group, entry) {
+            if !may_be_leaf_of(&leaf, follows_clock, entry) {
                 let (index, revision) = (entry.position.index, leaf.revision);
                 let message =
                     format!("leaf {number} of the chain (revision {revision}) does not match entry {index} of the log");
@@ -176,7 +178,7 @@ pub(in crate::state) fn leaf_of(replica: &Replica, index: u64) -> Result<Option<
 }
 
 /// Returns whether applying the entry to some state could have produced this leaf.
-fn may_be_leaf_of(leaf: &Leaf, group: GroupId, entry: &LogEntry) -> bool {
+fn may_be_leaf_of(leaf: &Leaf, follows_clock: bool, entry: &LogEntry) -> bool {
     let payload = match &entry.body {
         EntryBody::Blank | EntryBody::Block(_) => {
             return (leaf.kind, leaf.writes) == (Kind::Blank, EMPTY);
@@ -187,8 +189,9 @@ fn may_be_leaf_of(leaf: &Leaf, group: GroupId, entry: &LogEntry) -> bool {
     match unstamp(payload) {
         // `Advance` uses the revision in the command, regardless of the leader's clock.
         Ok((_, Command::Advance { .. })) => (leaf.kind, leaf.writes) == (Kind::Other, EMPTY),
-        // The revisions of the etcd group count changes and do not follow the clock.
-        Ok((stamp, _)) if !group.is_etcd() && leaf.revision < stamp.revision.0 => false,
+        Ok((stamp, _)) if follows_clock && after_stamp(payload).0.is_none() && leaf.revision < stamp.revision.0 => {
+            false
+        }
         Ok((
             _,
             Command::Write { txn, .. }

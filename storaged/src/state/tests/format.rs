@@ -43,9 +43,28 @@ fn value_encodings_are_stable() {
     assert_version(&version, "ac02 ad02 02 01 0176");
     version.value = None;
     assert_version(&version, "ac02 ad02 02 00");
-    let lease =
-        Lease { ttl_ms: 300, due_ms: 4, unix_ms: 5, check_ms: 6, has_expired: Some(false), user: String::new() };
+    let lease = Lease {
+        ttl_ms: 300,
+        due_ms: 4,
+        unix_ms: 5,
+        check_ms: 6,
+        has_expired: Some(false),
+        user: String::new(),
+        sharing: None,
+    };
     assert_encoding(&lease, "ac02 04 05 06 01 00 00");
+    use crate::state::records::{Adopters, Sharing};
+    let adopters = Adopters(vec![("a".into(), Bytes::new())]);
+    let ending = mareedb_ipc::wire::stable::shared_lease::Ending::Expired;
+    for (sharing, bytes) in [
+        (Sharing::Live(Adopters::default()), "00 00"),
+        (Sharing::Ending(Revision(7), adopters, ending), "01 07 01 0161 00 00"),
+        (Sharing::Closed(Revision(7)), "02 07"),
+        (Sharing::Ended(Revision(7)), "03 07"),
+    ] {
+        let shared = Lease { sharing: Some(sharing), ..lease.clone() };
+        assert_encoding(&shared, &format!("ac02 04 05 06 01 00 00 01 {bytes}"));
+    }
     let outcome = Bytes::from_static(b"o");
     let idempotent = IdempotencyRecord { fingerprint: 300, at: 4, outcome };
     assert_encoding(&idempotent, "ac02 04 016f");

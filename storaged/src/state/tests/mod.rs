@@ -30,6 +30,7 @@ mod model;
 mod quarantine;
 mod snapshot_install;
 mod split;
+mod split_cluster;
 mod tree_files;
 mod values;
 

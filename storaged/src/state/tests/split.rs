@@ -12,15 +12,16 @@ use mareedb_ipc::wire::stable::partition::Split;
 use mareedb_ipc::wire::stable::partition::SplitRejection;
 use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
 use mareedb_ipc::wire::stable::tamperlock::QuarantineCause;
+use mareedb_ipc::wire::stable::ticket::Ticket;
 use mareedb_ipc::wire::tamperlock::IntegrityChange;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision, decode};
 use std::path::Path;
 
-const PARENT: GroupId = GroupId(1);
-const CHILD: GroupId = GroupId(2);
-const OPEN: Command = Command::OpenSession { session: RandomId(1), node: NodeId(1) };
+pub(super) const PARENT: GroupId = GroupId(1);
+pub(super) const CHILD: GroupId = GroupId(2);
+pub(super) const OPEN: Command = Command::OpenSession { session: RandomId(1), node: NodeId(1) };
 
-fn open(dir: &Path) -> Store {
+pub(super) fn open(dir: &Path) -> Store {
     let options = StoreOptions {
         dir: dir.into(),
         cache_bytes: 1 << 20,
@@ -38,9 +39,14 @@ fn open(dir: &Path) -> Store {
 /// Applies commands at intervals of `elapsed_ms`, and returns the last outcome.
 fn apply(store: &Store, group: GroupId, elapsed_ms: u32, commands: impl IntoIterator<Item = Command>) -> Outcome {
     let next = store.applied(group).unwrap().last_applied.map_or(0, |at| at.index + 1);
+    // All revisions of these tests fit below the second ticket.
+    let is_split = store.partitions().iter().any(|it| it.group == group && it.ticket_clock.is_some());
+    let ticket = is_split.then_some(Ticket { revision: Revision(0), term: 1 });
     let entry = |(index, command): (u64, Command)| LogEntry {
         position: LogPosition { term: 1, index },
-        body: EntryBody::Normal(Stamp { revision: Revision(1), elapsed_ms }.prepend_to(&encode_command(&command))),
+        body: EntryBody::Normal(
+            Stamp { revision: Revision(1), elapsed_ms }.prepend_with(ticket, &encode_command(&command)),
+        ),
     };
     let entries: Vec<LogEntry> = (next..).zip(commands).map(entry).collect();
     decode(&store.apply(group, &entries, 0).unwrap().pop().unwrap().1).unwrap()
@@ -86,7 +92,7 @@ fn count(store: &Store, group: GroupId, start: &'static str, end: &'static str) 
 }
 
 /// Transfers a snapshot. The receiver recounts all key-value pairs and leaves.
-fn copy(from: &Store, to: &Store, group: GroupId) {
+pub(super) fn copy(from: &Store, to: &Store, group: GroupId) {
     let (id, meta) = from.open_snapshot(group).unwrap();
     to.begin_install(group, id).unwrap();
     to.install_chunk(id, 0, &from.read_snapshot(id, &Bytes::new(), u32::MAX).unwrap()).unwrap();

@@ -72,6 +72,20 @@ fn split(node: &Node, boundaries: impl Iterator<Item = String>) -> Result<(), St
     cli(node, &arguments.collect::<Vec<_>>())
 }
 
+/// Splits a cluster's keys at the given boundaries, if there are any, and waits until the leaders are balanced.
+pub(crate) async fn split_and_balance(nodes: &[Node], boundaries: impl Iterator<Item = String>) -> Result<(), String> {
+    let mut boundaries = boundaries.peekable();
+    if boundaries.peek().is_none() {
+        return Ok(());
+    }
+    split(&nodes[0], boundaries)?;
+    let is_balanced = |all: &[PartitionStatus]| {
+        let led = |node: &Node| all.iter().filter(|it| it.leader.as_ref() == Some(&node.name)).count();
+        all.iter().all(is_settled) && nodes.iter().all(|node| led(node) <= all.len().div_ceil(nodes.len()))
+    };
+    await_partitions(&nodes[0], "balanced leaders", is_balanced).await.map(drop)
+}
+
 /// Returns whether a partition has no change in progress and is led by its preferred leader.
 fn is_settled(partition: &PartitionStatus) -> bool {
     ["serving", "asleep"].contains(&&*partition.state) && partition.leader == partition.preferred_leader

@@ -32,10 +32,19 @@ pub struct Options {
 pub enum RevisionScope {
     /// All operations. Use this if all keys are in the same replication group.
     Group,
-    /// The operations on each key. Use this if keys may be in different groups.
+    /// All operations, but concurrent writes may share a revision. Use this for the partitions of one cluster (PART-6).
+    Cluster,
+    /// The operations on each key. Use this if keys may be in groups whose revisions are unrelated.
     Key,
     /// No operations. Use this if the order is checked elsewhere.
     Nothing,
+}
+
+impl RevisionScope {
+    /// Returns whether the revisions of different keys are compared.
+    pub(crate) fn spans_keys(self) -> bool {
+        matches!(self, RevisionScope::Group | RevisionScope::Cluster)
+    }
 }
 
 impl Default for Options {

@@ -1,7 +1,7 @@
 //! Checks that revisions increase in real-time order and that each identifies one version (LIN-3).
 //!
 //! - A write has a larger revision than any that a write or read returned before it started. This holds for each key,
-//!   and across all keys of a replication group. [`Options::revision_scope`] selects which is checked.
+//!   and across all keys of a replication group or a cluster. [`Options::revision_scope`] selects which is checked.
 //! - No two acknowledged writes in a group have the same revision.
 //! - A linearizable read that finds a key returns at least the revision of every previously acknowledged write to it.
 //! - Writes, linearizable reads and stale reads all agree on the value of a key at a revision.
@@ -27,15 +27,17 @@ pub fn check(history: &History, options: &Options) -> Report {
             check_freshness(*object, operations, &mut report);
         }
         // Only registers and counters are known to map to a single key.
-        if options.revision_scope == RevisionScope::Key && matches!(object, Object::Register(_) | Object::Counter(_)) {
+        if matches!(options.revision_scope, RevisionScope::Key | RevisionScope::Cluster)
+            && matches!(object, Object::Register(_) | Object::Counter(_))
+        {
             let observations = operations.iter().copied().filter_map(Observation::of);
-            check_order(&object.to_string(), observations.collect(), &mut report);
+            check_order(&object.to_string(), observations.collect(), RevisionScope::Key, &mut report);
         }
     }
     report.operations = history.operations().len() as u64;
-    if options.revision_scope == RevisionScope::Group {
+    if options.revision_scope.spans_keys() {
         let observations = history.operations().iter().filter_map(Observation::of);
-        check_order("the group", observations.collect(), &mut report);
+        check_order("all keys", observations.collect(), options.revision_scope, &mut report);
     }
     report
 }
@@ -77,8 +79,8 @@ impl Observation {
     }
 }
 
-/// Checks that revisions increase in real-time order and that no two writes share a revision.
-pub(crate) fn check_order(group: &str, mut observations: Vec<Observation>, report: &mut Report) {
+/// Checks that revisions increase in real-time order and, if the scope demands it, that no two writes share one.
+pub(crate) fn check_order(group: &str, mut observations: Vec<Observation>, scope: RevisionScope, report: &mut Report) {
     observations.sort_unstable_by_key(|observation| observation.end_ns);
     let mut writes: Vec<Observation> = observations.iter().filter(|observation| observation.write).copied().collect();
     writes.sort_unstable_by_key(|observation| observation.start_ns);
@@ -96,6 +98,9 @@ pub(crate) fn check_order(group: &str, mut observations: Vec<Observation>, repor
             let explanation = format!("{} ended before {} started", earlier.describe(), write.describe());
             report.add_violation("revision went back", group, explanation, &[]);
         }
+    }
+    if scope == RevisionScope::Cluster {
+        return;
     }
     writes.sort_unstable_by_key(|observation| observation.revision);
     for pair in writes.windows(2) {

@@ -229,13 +229,19 @@ impl Client {
 
     /// Performs a linearizable read and returns the full response, including the partition's current revision.
     pub(super) async fn read_page(&mut self, query: &Query) -> Result<ReadResponse, String> {
+        // Another partition may have issued the revision.
+        let closed = query.revision().filter(|_| self.boundaries().len() > 1);
         let deadline = self.deadline();
         loop {
             self.route(first_key(query));
-            let node = self.leader;
-            match self.read_index().await {
+            let (node, group) = (self.leader, self.routes.group);
+            let index = match closed {
+                Some(revision) => self.call(|call| ToConsensus::Close { call, group, revision }).await,
+                None => self.read_index().await,
+            };
+            match index {
                 Reply::Received(FromConsensus::ReadIndex { result: Ok(index), .. }) => {
-                    if let Some(read) = self.read_from(node, query, index).await {
+                    if let Some(read) = self.read_from(node, query, (index, closed.is_some())).await {
                         return read;
                     }
                 }
@@ -254,20 +260,32 @@ impl Client {
         self.call(|call| ToConsensus::ReadIndex { call, group }).await
     }
 
-    /// Reads from a node once it has applied `min_index`. Returns `None` on a timeout or if the read must be retried.
-    async fn read_from(&mut self, node: usize, query: &Query, min_index: u64) -> Option<Result<ReadResponse, String>> {
+    /// Reads from a node once it has applied `min_index`. `is_closed` means that the index covers the query's revision.
+    /// Returns `None` on a timeout or if the read must be retried.
+    async fn read_from(
+        &mut self,
+        node: usize,
+        query: &Query,
+        (min_index, is_closed): (u64, bool),
+    ) -> Option<Result<ReadResponse, String>> {
+        let mut query = query.clone();
         for _ in 0..200 {
-            match self.read_now(node, query, min_index)? {
+            match self.read_now(node, &query, min_index)? {
                 Ok(page) => return Some(Ok(page)),
                 Err(error @ ReadError::WrongEpoch { .. }) if self.is_partitioned() => {
                     self.refresh_routes();
                     // The range may now span more partitions.
                     return matches!(query, Query::Range { .. }).then(|| Err(error.to_string()));
                 }
-                // The revision was issued by another partition.
+                // PART-10: the partition has no write between its latest revision and the closed one.
+                Err(ReadError::FutureRevision { newest }) if is_closed => {
+                    query.set_revision(newest);
+                    continue;
+                }
+                // This client has missed the first split.
                 Err(ReadError::FutureRevision { .. }) if self.is_partitioned() => {
-                    self.advance(query.revision()?).await;
-                    return None;
+                    self.refresh_routes();
+                    return Some(Err("the revision is from another partition".into()));
                 }
                 Err(error) if self.is_too_old(&error) => return Some(Err(error.to_string())),
                 Err(ReadError::NotApplied) => {}
@@ -290,7 +308,7 @@ impl Client {
         self.leader = node;
         match self.read_index().await {
             Reply::Received(FromConsensus::ReadIndex { result: Ok(index), .. }) => {
-                Some(self.read_from(node, query, index).await?.ok()?.items)
+                Some(self.read_from(node, query, (index, false)).await?.ok()?.items)
             }
             _ => None,
         }
@@ -373,7 +391,7 @@ impl Client {
         }
     }
 
-    async fn pause(&mut self) {
+    pub(super) async fn pause(&mut self) {
         let pause = self.rng.around(20_000_000) + 1_000_000;
         Timer::after(Duration::from_nanos(pause)).await;
     }

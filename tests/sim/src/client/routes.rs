@@ -1,11 +1,13 @@
-//! Routes requests to partitions and reads across partition boundaries, following gatewayd's rules (`partitions.rs` and
-//! `scan.rs` in `gatewayd/src/router/`).
+//! Routes requests to partitions and reads across partition boundaries, following gatewayd's rules (`scan.rs` and
+//! `read_closed.rs` in `gatewayd/src/router/`).
 //!
 //! A client caches the boundaries until a partition rejects a request, so they are often stale.
 
 use super::Client;
+use super::request::Reply;
 use bytes::Bytes;
-use mareedb_ipc::wire::stable::command::{Command, Item, encode_command};
+use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
+use mareedb_ipc::wire::stable::command::Item;
 use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, Revision};
@@ -66,26 +68,35 @@ impl Client {
         range
     }
 
-    /// Advances the current partition's clock to a revision. The result is ignored, because the next read detects a
-    /// failure.
-    pub(super) async fn advance(&mut self, to: Revision) {
-        let _ = self.propose(encode_command(&Command::Advance { to })).await;
+    async fn take_ticket(&mut self) -> Result<Revision, String> {
+        match self.call(|call| ToConsensus::Ticket { call, above: Revision(0), follows_clock: false }).await {
+            Reply::Received(FromConsensus::Ticket { result: Ok(ticket), .. }) => Ok(ticket),
+            _ => {
+                self.try_another_node();
+                Err("no ticket was issued".into())
+            }
+        }
     }
 
     /// PART-6: reads a range linearizably, at the same revision in all its partitions.
     pub(super) async fn scan(&mut self, start: Bytes, end: Bytes) -> Result<Vec<Item>, String> {
-        let ranges = self.routes.all.iter();
-        let parts: Vec<_> = ranges.filter_map(|(_, range)| range.clip(&start, &end)).collect();
-        if parts.len() == 1 {
+        if self.routes.all.len() == 1 {
             return self.read(&range(start, end, None)).await;
         }
-        let mut newest = Revision(0);
-        for (start, end) in parts.clone() {
-            newest = newest.max(self.read_page(&range(start, end, None)).await?.revision);
-        }
+        let (ticket, ranges) = (self.take_ticket().await?, self.routes.all.iter());
+        let parts: Vec<_> = ranges.filter_map(|(_, range)| range.clip(&start, &end)).collect();
         let mut items = Vec::new();
         for (start, end) in parts {
-            items.extend(self.read(&range(start, end, Some(newest))).await?);
+            let query = range(start, end, Some(ticket));
+            let page = self.read(&query).await?;
+            if self.rng.chance(250) {
+                self.pause().await;
+                if self.read(&query).await.is_ok_and(|again| again != page) {
+                    let message = format!("client{}: the keys at the closed revision {ticket} changed", self.number);
+                    self.cluster.report_violation("PART-10", message);
+                }
+            }
+            items.extend(page);
         }
         Ok(items)
     }

@@ -6,7 +6,7 @@ pub(crate) mod validation;
 
 use super::batch::Batch;
 use super::write::{self, Cause};
-use super::{ApplyContext, expiry, restore, retained_prefixes};
+use super::{ApplyContext, expiry, restore, retained_prefixes, shared_leases};
 use crate::state::error::StoreError;
 use crate::state::keys;
 use crate::state::records::{Version, VersionRef};
@@ -215,6 +215,11 @@ fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> R
         Op::Retain { prefix, history_ms } => retained_prefixes::set(&mut batch.state, prefix, *history_ms)?,
         Op::Restore(step) => restore::step(batch, step, context)?,
         Op::AbandonRestore => restore::abandon(batch),
+        // The gateway has not seen the new format level yet, and will route the request again.
+        Op::AdoptLease { .. } if batch.state.uses_tickets() => {
+            return Err(Abort::Rejected(Outcome::WrongEpoch { epoch: context.range.epoch }));
+        }
+        Op::SharedLease(step) => shared_leases::run(batch, step)?,
         Op::AdoptLease { lease } => expiry::adopt(batch, *lease)?,
         Op::ExpireLeases { leases } => expiry::expire_adopted(batch, leases)?,
         Op::Etcd(_) => return Err(Abort::Rejected(Outcome::Unsupported)),
@@ -236,6 +241,7 @@ fn result_bytes(result: &OpResult) -> usize {
         | OpResult::Renew { .. }
         | OpResult::Expire { .. }
         | OpResult::Restore { .. }
+        | OpResult::LeasesEnded { .. }
         | OpResult::Etcd(_) => 0,
     }
 }

@@ -9,6 +9,8 @@ use crate::state::keys::KEY_BYTES_MAX;
 use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, USER_BYTES_MAX, VALUE_BYTES_MAX};
 use mareedb_ipc::wire::stable::command::{CompareTarget, Op, Txn};
 use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
+use mareedb_ipc::wire::stable::partition::BOUNDARY_BYTES_MAX;
+use mareedb_ipc::wire::stable::shared_lease::LeaseStep;
 use std::collections::BTreeSet;
 
 /// Maximum total size of a transaction's keys and values.
@@ -49,6 +51,10 @@ pub(crate) fn invalid_sizes(key: usize, value: usize) -> Option<String> {
     (value > VALUE_BYTES_MAX).then(|| format!("a value of {value} bytes, at most {VALUE_BYTES_MAX}"))
 }
 
+fn invalid_count(leases: &[u64]) -> Option<String> {
+    (leases.len() > OPERATIONS_MAX).then(|| format!("{} leases, at most {OPERATIONS_MAX}", leases.len()))
+}
+
 fn invalid_op(op: &Op) -> Option<String> {
     match op {
         Op::PutExpiring { lifetime: life, on_expiry, .. } => {
@@ -56,9 +62,14 @@ fn invalid_op(op: &Op) -> Option<String> {
         }
         Op::Take(take) => invalid_life(take.to.as_ref()?.lifetime?),
         Op::Grant { ttl_ms } => invalid_ttl(*ttl_ms),
-        Op::Renew { leases } | Op::ExpireLeases { leases } if leases.len() > OPERATIONS_MAX => {
-            Some(format!("{} leases, at most {OPERATIONS_MAX}", leases.len()))
-        }
+        Op::Renew { leases } | Op::ExpireLeases { leases } => invalid_count(leases),
+        Op::SharedLease(step) => match &**step {
+            LeaseStep::Share { range: (start, end), .. } => {
+                (start.len().max(end.len()) > BOUNDARY_BYTES_MAX).then(|| "an impossible partition boundary".into())
+            }
+            LeaseStep::Close { leases } | LeaseStep::End { leases, .. } => invalid_count(leases),
+            LeaseStep::Adopt { .. } => None,
+        },
         _ => None,
     }
 }

@@ -268,7 +268,9 @@ impl Model {
                 OpResult::Done
             }
             Op::Restore(_) | Op::AbandonRestore => unreachable!("restores are not modelled"),
-            Op::AdoptLease { .. } | Op::ExpireLeases { .. } | Op::Etcd(_) => unreachable!("splits are not modelled"),
+            Op::AdoptLease { .. } | Op::ExpireLeases { .. } | Op::Etcd(_) | Op::SharedLease(_) => {
+                unreachable!("splits are not modelled")
+            }
         })
     }
 

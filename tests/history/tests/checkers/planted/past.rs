@@ -134,6 +134,8 @@ fn revisions_anomalies() {
     assert_finds(&check(RevisionScope::Group, two("other", 6, 5)), "revision went back", 0);
     assert_holds(&check(RevisionScope::Key, two("other", 6, 5)));
     let concurrent = vec![ok(1, 0, 100, put("k", "a"), written(5)), ok(2, 0, 100, put("l", "b"), written(5))];
+    assert_finds(&check(RevisionScope::Cluster, two("other", 6, 5)), "revision went back", 0);
+    assert_holds(&check(RevisionScope::Cluster, concurrent.clone()));
     assert_finds(&check(RevisionScope::Group, concurrent), "revision used twice", 0);
     let reads = |observed: &str, revision, second: Outcome| {
         vec![

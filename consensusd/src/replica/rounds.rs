@@ -1,0 +1,120 @@
+//! Shares rounds of network requests among their callers. One round serves all callers that were waiting when it
+//! started. A caller that arrives during a round waits for the next one, because the current round may have started
+//! before a write that the caller has observed (LIN-1, PART-6).
+
+use crate::rpc::PeerRpc;
+use crate::rt;
+use futures::StreamExt;
+use futures::future::{BoxFuture, select};
+use futures::stream::FuturesUnordered;
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
+use parking_lot::Mutex;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, oneshot};
+
+/// The delay after which a new round starts even if another is in flight. Without overlapping rounds, a caller would wait
+/// for two round trips to distant voters.
+pub(super) const OVERLAP: Duration = Duration::from_micros(500);
+/// The same delay if all nodes are close. A slow round then indicates busy CPUs, to which more rounds would only add.
+const NEAR_OVERLAP: Duration = Duration::from_millis(4);
+/// The maximum number of concurrent rounds.
+pub(super) const ROUNDS_MAX: usize = 16;
+
+type Round<T> = BoxFuture<'static, Result<T, ConsensusError>>;
+type Waiter<T> = Box<dyn FnOnce(Result<T, ConsensusError>) + Send>;
+
+/// A queue of callers that wait for a `T`. Clones share the same queue.
+#[derive(Clone)]
+pub(super) struct Rounds<T>(Arc<Shared<T>>);
+
+struct Shared<T> {
+    /// Starts a round.
+    round: Box<dyn Fn() -> Round<T> + Send + Sync>,
+    /// Returns the delay between overlapping rounds.
+    overlap: Box<dyn Fn() -> Duration + Send + Sync>,
+    queue: Mutex<Queue<T>>,
+    /// Notified whenever a caller is queued.
+    queued: Notify,
+}
+
+struct Queue<T> {
+    waiting: Vec<Waiter<T>>,
+    /// Whether a task is serving the queue.
+    running: bool,
+}
+
+impl<T: Clone + Send + 'static> Rounds<T> {
+    pub(super) fn new(rpc: Arc<PeerRpc>, round: impl Fn() -> Round<T> + Send + Sync + 'static) -> Rounds<T> {
+        Rounds::with_overlap(round, move || if rpc.has_distant_peer() { OVERLAP } else { NEAR_OVERLAP })
+    }
+
+    pub(super) fn with_overlap(
+        round: impl Fn() -> Round<T> + Send + Sync + 'static,
+        overlap: impl Fn() -> Duration + Send + Sync + 'static,
+    ) -> Rounds<T> {
+        Rounds(Arc::new(Shared {
+            round: Box::new(round),
+            overlap: Box::new(overlap),
+            queue: Mutex::new(Queue { waiting: Vec::new(), running: false }),
+            queued: Notify::new(),
+        }))
+    }
+
+    /// Calls `waiter` with the result of the next round that starts.
+    pub(super) fn add(&self, waiter: impl FnOnce(Result<T, ConsensusError>) + Send + 'static) {
+        let mut queue = self.0.queue.lock();
+        queue.waiting.push(Box::new(waiter));
+        if std::mem::replace(&mut queue.running, true) {
+            self.0.queued.notify_one();
+        } else {
+            let me = self.clone();
+            rt::spawn(async move { me.run().await });
+        }
+    }
+
+    /// Returns the result of the next round that starts.
+    pub(super) async fn next(&self) -> Result<T, ConsensusError> {
+        let (sender, result) = oneshot::channel();
+        self.add(move |result| drop(sender.send(result)));
+        result.await.unwrap_or(Err(ConsensusError::NotReady))
+    }
+
+    /// Runs a round that no other caller shares.
+    pub(super) fn dedicated(&self) -> Round<T> {
+        (self.0.round)()
+    }
+
+    async fn run(&self) {
+        let mut rounds = FuturesUnordered::new();
+        loop {
+            let waiters = {
+                let mut queue = self.0.queue.lock();
+                if queue.waiting.is_empty() && rounds.is_empty() {
+                    queue.running = false;
+                    return;
+                }
+                std::mem::take(&mut queue.waiting)
+            };
+            if !waiters.is_empty() {
+                rounds.push(self.serve(waiters));
+            }
+            let next = rt::now() + (self.0.overlap)();
+            if rounds.len() == ROUNDS_MAX {
+                rounds.next().await;
+                continue;
+            }
+            let more = pin!(async {
+                self.0.queued.notified().await;
+                rt::sleep_until(next).await;
+            });
+            select(rounds.next(), more).await;
+        }
+    }
+
+    async fn serve(&self, waiters: Vec<Waiter<T>>) {
+        let result = self.dedicated().await;
+        waiters.into_iter().for_each(|waiter| waiter(result.clone()));
+    }
+}

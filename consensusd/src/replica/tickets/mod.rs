@@ -1,0 +1,137 @@
+//! Tickets, which order the revisions of all partitions in real time (ADR 55).
+//!
+//! The meta group's leader issues them (`issuer`), each node requests them for all of its partitions ([`Tickets`]), and
+//! a partition's leader stamps its batches with them (`floor`).
+
+pub(super) mod floor;
+pub(super) mod issuer;
+
+use super::Replica;
+use super::rounds::Rounds;
+use crate::rpc::PeerRpc;
+use crate::rpc::frame::{Request, Response, Route};
+use crate::rt;
+use futures::FutureExt;
+use futures::future::{Either, select};
+use mareedb_ipc::wire::peer::PeerChannel;
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
+use mareedb_ipc::wire::{ReplicaId, Revision};
+use mareedb_ipc::world::{Failpoint, failpoint};
+use parking_lot::Mutex;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+/// The delay before a failed request is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(5);
+/// The interval at which a pending request checks whether the meta group has another leader.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A node's source of tickets. Clones refer to the same source.
+#[derive(Clone)]
+pub struct Tickets {
+    shared: Arc<Shared>,
+    rounds: Rounds<Revision>,
+}
+
+#[derive(Default)]
+struct Shared {
+    /// This node's replica of the meta group, which knows the leader.
+    meta: Mutex<Option<Replica>>,
+    /// The revision that the next ticket must exceed.
+    above: AtomicU64,
+    is_in_use: AtomicBool,
+    /// The last ticket, which only a planted fault reads.
+    last: AtomicU64,
+}
+
+impl Tickets {
+    /// Creates a source that issues nothing until [`Tickets::set_meta`] is called.
+    pub fn new(rpc: Arc<PeerRpc>) -> Tickets {
+        let shared = Arc::new(Shared::default());
+        let requester = shared.clone();
+        Tickets { shared, rounds: Rounds::new(rpc, move || requester.clone().request().boxed()) }
+    }
+
+    /// Sets this node's replica of the meta group.
+    pub fn set_meta(&self, meta: Replica) {
+        *self.shared.meta.lock() = Some(meta);
+    }
+
+    /// Records that a partition takes its revisions from tickets and has reached `clock`.
+    pub fn on_partition_clock(&self, clock: Revision) {
+        self.shared.is_in_use.store(true, Ordering::Relaxed);
+        self.exceed(clock);
+    }
+
+    /// Makes the tickets that this node requests from now on exceed a revision.
+    pub(super) fn exceed(&self, revision: Revision) {
+        self.shared.above.fetch_max(revision.0, Ordering::Relaxed);
+    }
+
+    /// Returns whether the keys are split, so that writes need tickets.
+    pub(super) fn are_in_use(&self) -> bool {
+        self.shared.is_in_use.load(Ordering::Relaxed)
+    }
+
+    /// Returns a ticket that exceeds `above`, and that is issued after this call.
+    ///
+    /// # Errors
+    /// Returns an error if no leader of the meta group responds within an election timeout.
+    pub async fn take(&self, above: Revision) -> Result<Revision, ConsensusError> {
+        self.exceed(above);
+        let last = Revision(self.shared.last.load(Ordering::Relaxed));
+        if failpoint(Failpoint::TicketCached) && above.unix_ms() < last.unix_ms() + 200 {
+            return Ok(last);
+        }
+        let ticket = self.rounds.next().await?;
+        self.shared.last.store(ticket.0, Ordering::Relaxed);
+        Ok(ticket)
+    }
+}
+
+fn leader_of(meta: &Replica) -> Option<ReplicaId> {
+    meta.latest_leader(&meta.raft().leadership()).0
+}
+
+impl Shared {
+    async fn request(self: Arc<Self>) -> Result<Revision, ConsensusError> {
+        let meta = || self.meta.lock().clone().ok_or(ConsensusError::NotReady);
+        let (_, timeout) = meta()?.raft().election_timeout();
+        let attempts = async {
+            loop {
+                if let Some(ticket) = request_once(&meta()?, Revision(self.above.load(Ordering::Relaxed))).await {
+                    return Ok(ticket);
+                }
+                rt::sleep(RETRY_DELAY).await;
+            }
+        };
+        rt::timeout(timeout, attempts).await.unwrap_or(Err(ConsensusError::NoQuorum))
+    }
+}
+
+/// Requests a ticket from the current leader. Returns `None` if it fails or is replaced.
+async fn request_once(meta: &Replica, above: Revision) -> Option<Revision> {
+    let leader = leader_of(meta)?;
+    let response = pin!(async {
+        if leader == meta.id() {
+            return meta.issue_ticket(above).await.ok();
+        }
+        let addr = meta.rpc().addresses().resolve(meta.raft().members().location(leader)?);
+        let route = Route { from: meta.id(), to: leader, ..meta.route() };
+        match meta.rpc().call(PeerChannel::Peer, &addr, route, Request::Ticket { above }).await {
+            Ok(Response::Ticket(ticket)) => Some(ticket),
+            _ => None,
+        }
+    });
+    let replaced = pin!(async {
+        while leader_of(meta).is_none_or(|current| current == leader) {
+            rt::sleep(LEADER_CHECK_INTERVAL).await;
+        }
+    });
+    match select(response, replaced).await {
+        Either::Left((ticket, _)) => ticket,
+        Either::Right(_) => None,
+    }
+}

@@ -1,0 +1,63 @@
+//! Reads a partition of a split cluster at a revision that its own clock may not have reached (PART-10).
+
+use super::read::{APPLY_WAIT, ReplicaResult, read_timeout};
+use super::trace::Trace;
+use super::{AttemptError, Freshness, Router};
+use mareedb_api::ApiError;
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::stable::forwarded::{ReadError, ReadRequest, ReadResponse};
+use tokio::time::Instant;
+
+fn is_future(result: &ReplicaResult) -> bool {
+    matches!(result, Ok(Err(ReadError::FutureRevision { .. })))
+}
+
+impl Router {
+    /// Makes one attempt to read at `revision`. It fails as a future revision only if no partition has issued it.
+    pub(super) async fn read_at_revision(
+        &self,
+        trace: &Trace<'_>,
+        (mut read, revision): (ReadRequest, Revision),
+        freshness: Freshness,
+        awaits_revision: bool,
+        deadline: Instant,
+    ) -> Result<ReplicaResult, AttemptError> {
+        // Closing costs no more than a read index. Other reads first try to do without a leader.
+        if freshness != Freshness::Linearizable || revision > self.highest_ticket() {
+            let result = self.read_replica(trace, read.clone(), freshness, awaits_revision, deadline).await?;
+            let retry = |error: ApiError| AttemptError::NotProposed(error.code, error.message);
+            if !is_future(&result) || !self.is_issued(revision, deadline).await.map_err(retry)? {
+                return Ok(result);
+            }
+            self.cover_with_ticket(revision, deadline).await.map_err(retry)?;
+        }
+        read.min_index = self.try_close(read.group, revision, deadline).await?.index;
+        let result = self.read_from_index(trace, &read, deadline).await?;
+        let Ok(Err(ReadError::FutureRevision { newest })) = result else {
+            return Ok(result);
+        };
+        // The partition has no write between its latest revision and the closed one.
+        read.query.set_revision(newest);
+        match self.read_from_index(trace, &read, deadline).await? {
+            Ok(Ok(response)) => Ok(Ok(Ok(ReadResponse { revision, ..response }))),
+            result if is_future(&result) => Ok(Ok(Err(ReadError::NotApplied))),
+            result => Ok(result),
+        }
+    }
+
+    /// Reads from a replica that has applied `read.min_index`: this node's if it is up to date, or else the leader's.
+    async fn read_from_index(
+        &self,
+        trace: &Trace<'_>,
+        read: &ReadRequest,
+        deadline: Instant,
+    ) -> Result<ReplicaResult, AttemptError> {
+        if self.has_local_replica(read.group) && !self.lacks_data_of(read.group) && !self.read_indexes.is_paused() {
+            let result = self.read_applied(trace, read, read.min_index, APPLY_WAIT, read_timeout(&read.query)).await;
+            if matches!(result, Ok(_) | Err(ReadError::FutureRevision { .. })) {
+                return Ok(Ok(result));
+            }
+        }
+        self.read_replica(trace, read.clone(), Freshness::Linearizable, false, deadline).await
+    }
+}

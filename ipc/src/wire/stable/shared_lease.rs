@@ -1,0 +1,63 @@
+//! Leases whose keys lie in several partitions (ADR 58). Since level 5.
+//!
+//! The first partition stores every lease, together with the key ranges that may have *adopted* it. Such a lease is
+//! *closed* in all of those ranges before any partition deletes one of its keys.
+
+use crate::wire::Revision;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// A step in the life of shared leases. Each step is idempotent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeaseStep {
+    /// Records in the first partition that a range is about to adopt a live lease.
+    Share {
+        /// The lease id.
+        lease: u64,
+        /// The start and end of the range.
+        range: (Bytes, Bytes),
+    },
+    /// Allows the keys of another partition to attach to a lease.
+    Adopt {
+        /// The lease id.
+        lease: u64,
+        /// The revision of the [`LeaseStep::Share`] for this partition.
+        shared_at: Revision,
+    },
+    /// Stops the keys of another partition from attaching to these leases. It deletes nothing.
+    Close {
+        /// The lease ids.
+        leases: Vec<u64>,
+    },
+    /// Removes the keys of leases that are closed everywhere, first in the first partition and then in the others.
+    End {
+        /// The lease ids.
+        leases: Vec<u64>,
+        /// Whether they expired instead of being revoked.
+        has_expired: bool,
+        /// The revision of this step in the first partition, or `None` if this is that step.
+        ended_at: Option<Revision>,
+    },
+}
+
+/// The reason why a lease is ending.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Ending {
+    /// It was not renewed in time.
+    Expired,
+    /// It was revoked by this user, who is empty if unknown.
+    RevokedBy(String),
+}
+
+/// A lease that has not ended, as the first partition knows it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedLease {
+    /// The lease id.
+    pub id: u64,
+    /// The end of the first partition's own range, or empty if it holds all keys.
+    pub first_end: Bytes,
+    /// The sorted ranges beyond the first partition in which the lease may have keys.
+    pub adopters: Vec<(Bytes, Bytes)>,
+    /// Set if the lease accepts no more renewals, and ends as soon as its adopters have closed it.
+    pub ending: Option<Ending>,
+}

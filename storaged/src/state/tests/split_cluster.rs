@@ -1,0 +1,278 @@
+//! Tests how the partitions of a split cluster take revisions from tickets, and how they share leases.
+
+use super::split::{CHILD, OPEN, PARENT, copy, open};
+use crate::state::Store;
+use bytes::Bytes;
+use mareedb_ipc::wire::stable::command::{
+    Cause, Command, LEVEL, Op, OpResult, Outcome, Rules, SessionRef, Stamp, encode_command,
+};
+use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
+use mareedb_ipc::wire::stable::forwarded::{Query, ReadRequest, ReadResponse};
+use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse};
+use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
+use mareedb_ipc::wire::stable::partition::Split;
+use mareedb_ipc::wire::stable::shared_lease::{Ending, LeaseStep, SharedLease};
+use mareedb_ipc::wire::stable::ticket::{Ticket, ticket_after};
+use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, Revision, decode};
+
+/// One node's replicas, whose leaders take a new ticket for every write.
+struct Node {
+    store: Store,
+    _dir: tempfile::TempDir,
+    term: u64,
+    sequence: u64,
+    last_ticket: Revision,
+    /// The time that the next entry logs.
+    elapsed_ms: u32,
+}
+
+impl Node {
+    fn at_level(level: u32) -> Node {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(dir.path());
+        let mut node = Node { store, _dir: dir, term: 1, sequence: 0, last_ticket: Revision(0), elapsed_ms: 0 };
+        node.apply(PARENT, None, &Command::Raise { level });
+        node.apply(PARENT, None, &OPEN);
+        node
+    }
+
+    fn entry(&mut self, group: GroupId, ticket: Option<Ticket>, command: &Command) -> LogEntry {
+        let index = self.store.applied(group).unwrap().last_applied.map_or(0, |at| at.index + 1);
+        let stamp = Stamp { revision: Revision(1), elapsed_ms: std::mem::take(&mut self.elapsed_ms) };
+        let body = EntryBody::Normal(stamp.prepend_with(ticket, &encode_command(command)));
+        LogEntry { position: LogPosition { term: self.term, index }, body }
+    }
+
+    fn apply(&mut self, group: GroupId, ticket: Option<Ticket>, command: &Command) -> Outcome {
+        let entry = self.entry(group, ticket, command);
+        decode(&self.store.apply(group, &[entry], 0).unwrap()[0].1).unwrap()
+    }
+
+    fn ticket(&mut self) -> Option<Ticket> {
+        self.last_ticket = ticket_after(self.last_ticket);
+        Some(Ticket { revision: self.last_ticket, term: self.term })
+    }
+
+    fn command(&mut self, group: GroupId, op: Op) -> Command {
+        self.sequence += 1;
+        let origin = SessionRef { session: RandomId(1), sequence: self.sequence, low_water: self.sequence };
+        let epoch = self.store.partitions().iter().find(|it| it.group == group).unwrap().range.epoch;
+        Command::Write { origin, epoch, idempotency: None, txn: op.into() }
+    }
+
+    /// Returns the revision and result of an operation, or `None` if its lease is unknown.
+    fn write(&mut self, group: GroupId, op: Op) -> Option<(Revision, OpResult)> {
+        let (command, ticket) = (self.command(group, op), self.ticket());
+        match self.apply(group, ticket, &command) {
+            Outcome::Done(mut done) => Some((done.revision, done.results.remove(0))),
+            Outcome::LeaseUnknown { .. } => None,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn step(&mut self, group: GroupId, step: LeaseStep) -> Option<Revision> {
+        Some(self.write(group, Op::SharedLease(Box::new(step)))?.0)
+    }
+
+    /// Splits the keys at "m".
+    fn split(&mut self) {
+        let (split, ticket) = (Split { at: "m".into(), child: CHILD, members: "m".into() }, self.ticket());
+        self.apply(PARENT, ticket, &Command::BeginSplit(Box::new(split)));
+        self.store.clone_from_parent(CHILD, PARENT).unwrap();
+        self.apply(PARENT, None, &Command::EndSplit { child: CHILD });
+        self.apply(CHILD, None, &OPEN);
+    }
+
+    fn read(&self, group: GroupId, query: Query) -> ReadResponse {
+        self.store.read(&ReadRequest { group, epoch: 0, min_index: 0, query }).unwrap()
+    }
+
+    fn group_of(&self, key: &str) -> GroupId {
+        self.store.partitions().iter().find(|it| it.range.contains(key.as_bytes())).unwrap().group
+    }
+
+    fn get(&self, key: &'static str) -> Option<Bytes> {
+        Some(self.read(self.group_of(key), Query::Get { key: key.into(), revision: None }).items.pop()?.value)
+    }
+
+    fn grant(&mut self) -> u64 {
+        self.write(PARENT, Op::Grant { ttl_ms: 1_000 }).unwrap().0.0
+    }
+
+    /// Attaches a key to a lease, and returns whether that succeeded. Its expiry writes "expired" to `target`.
+    fn attach(&mut self, key: &'static str, lease: u64, target: Option<&'static str>) -> bool {
+        let on_expiry = target.map(|key| Box::new(OnExpiry { key: key.into(), value: Some("expired".into()) }));
+        let put =
+            Op::PutExpiring { key: key.into(), value: "v".into(), lifetime: KeyLifetime::Lease(lease), on_expiry };
+        self.write(self.group_of(key), put).is_some()
+    }
+
+    fn share(&mut self, lease: u64) -> LeaseStep {
+        let shared_at = self.step(PARENT, LeaseStep::Share { lease, range: ("m".into(), Bytes::new()) }).unwrap();
+        LeaseStep::Adopt { lease, shared_at }
+    }
+
+    fn shared(&self, kind: LocalQueryKind) -> Vec<SharedLease> {
+        let response = self.store.local_query(&LocalQuery { group: PARENT, epoch: 0, min_index: 0, kind }, 1 << 20);
+        let Ok(LocalQueryResponse::SharedLeases(leases)) = response else { panic!("{response:?}") };
+        leases
+    }
+
+    fn adopters(&self, id: u64) -> Vec<(Bytes, Bytes)> {
+        self.shared(LocalQueryKind::SharedLease { id }).remove(0).adopters
+    }
+
+    /// Lets time pass, and expires what is due in a partition.
+    fn expire_after(&mut self, group: GroupId, ms: u32) {
+        self.last_ticket.0 += Revision::from_unix_ms(ms.into()).0;
+        self.elapsed_ms = ms;
+        self.write(group, Op::ExpireDue);
+    }
+
+    /// Checks that a snapshot's receiver, which recounts all pairs, accepts both partitions.
+    fn assert_consistent(&self) {
+        let dir = tempfile::tempdir().unwrap();
+        let other = open(dir.path());
+        [PARENT, CHILD].into_iter().for_each(|group| copy(&self.store, &other, group));
+    }
+}
+
+fn put(key: &'static str, value: &'static str) -> Op {
+    Op::Put { key: key.into(), value: value.into() }
+}
+
+fn end(lease: u64, ended_at: Option<Revision>) -> LeaseStep {
+    LeaseStep::End { leases: vec![lease], has_expired: true, ended_at }
+}
+
+#[test]
+fn part_6_a_write_needs_a_ticket_of_its_term_that_has_room_for_its_revision() {
+    let mut node = Node::at_level(LEVEL);
+    node.split();
+    let (old, write) = (node.ticket().unwrap(), node.command(CHILD, put("x", "v")));
+    node.term = 2;
+    let last_of_old = Ticket { revision: Revision(ticket_after(old.revision).0 - 1), term: 2 };
+    let overtaken = Ticket { revision: Revision(0), term: 2 };
+    for ticket in [None, Some(old), Some(last_of_old), Some(overtaken)] {
+        let entry = [node.entry(CHILD, ticket, &write)];
+        // The second outcome is that of an entry which was applied before storaged restarted.
+        for _ in 0..2 {
+            let outcome = decode(&node.store.apply(CHILD, &entry, 0).unwrap()[0].1).unwrap();
+            assert!(matches!(outcome, Outcome::NeedsTicket { .. }), "{ticket:?}: {outcome:?}");
+        }
+        assert_eq!(node.store.verify_leaves(CHILD, &entry).unwrap(), 1);
+    }
+    assert_eq!(node.get("x"), None);
+    let ticket = node.ticket();
+    let Outcome::Done(done) = node.apply(CHILD, ticket, &write) else { panic!("the retry should succeed") };
+    assert_eq!(done.revision, node.last_ticket.next());
+
+    // A leader's own entries create no revision, but each election is recorded.
+    for term in 3..6 {
+        node.term = term;
+        node.apply(CHILD, None, &Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules: Rules::default() });
+    }
+    node.apply(CHILD, None, &Command::Advance { to: Revision(0) });
+    let page = node.read(CHILD, Query::Elections);
+    assert_eq!(page.revision, done.revision);
+    assert_eq!(Vec::from_iter(page.elections.iter().map(|(_, election)| election.term)), [5, 4, 3]);
+}
+
+#[test]
+fn part_6_a_split_waits_until_the_tickets_have_overtaken_the_clock() {
+    let mut node = Node::at_level(LEVEL);
+    let ahead = Revision::from_unix_ms(200);
+    node.apply(PARENT, None, &Command::Advance { to: ahead });
+    let (split, ticket) = (Split { at: "m".into(), child: CHILD, members: "m".into() }, node.ticket());
+    let outcome = node.apply(PARENT, ticket, &Command::BeginSplit(Box::new(split)));
+    assert_eq!((outcome, node.store.partitions()[0].last_split), (Outcome::NeedsTicket { above: ahead.next() }, None));
+    node.last_ticket = ahead;
+    node.split();
+    assert!(node.store.partitions().iter().all(|it| it.ticket_clock > Some(ahead)));
+}
+
+#[test]
+fn lease_8_no_key_is_deleted_until_every_adopter_has_closed_the_lease() {
+    let mut node = Node::at_level(LEVEL);
+    node.split();
+    let (lease, unshared) = (node.grant(), node.grant());
+    let adopt = node.share(lease);
+    node.step(CHILD, adopt.clone()).unwrap();
+    assert!(node.attach("lock", lease, None) && node.attach("x", lease, None) && node.attach("a", unshared, None));
+
+    node.expire_after(PARENT, 2_000);
+    assert_eq!(node.get("a"), None, "a lease without adopters ends at once");
+    assert!(node.get("lock").is_some(), "LEASE-8");
+    let ending = node.shared(LocalQueryKind::EndingLeases { from: 0 });
+    assert_eq!(Vec::from_iter(ending.into_iter().map(|it| (it.id, it.ending))), [(lease, Some(Ending::Expired))]);
+    assert_eq!(node.write(PARENT, Op::Renew { leases: vec![lease] }).unwrap().1, OpResult::Renew { ttls_ms: vec![0] });
+    assert!(!node.attach("b", lease, None));
+
+    node.step(CHILD, LeaseStep::Close { leases: vec![lease] }).unwrap();
+    assert!(!node.attach("y", lease, None) && node.step(CHILD, adopt).is_none() && node.get("x").is_some());
+    node.assert_consistent();
+    let ended_at = node.step(PARENT, end(lease, None));
+    node.step(CHILD, end(lease, ended_at)).unwrap();
+    assert_eq!((node.get("lock"), node.get("x")), (None, None));
+    assert_eq!(node.shared(LocalQueryKind::EndingLeases { from: 0 }), []);
+    let repeated = node.write(PARENT, Op::SharedLease(Box::new(end(lease, None)))).unwrap().1;
+    assert_eq!(repeated, OpResult::LeasesEnded { leases: Vec::new(), more: false });
+    node.assert_consistent();
+}
+
+#[test]
+fn lease_8_a_delayed_adoption_does_not_revive_a_lease() {
+    let mut node = Node::at_level(LEVEL);
+    node.split();
+    let lease = node.grant();
+    let delayed = node.share(lease);
+    assert_eq!(node.write(PARENT, Op::Revoke { lease }).unwrap().1, OpResult::Done);
+    node.step(CHILD, LeaseStep::Close { leases: vec![lease] }).unwrap();
+    let ended_at = node.step(PARENT, end(lease, None));
+    node.step(CHILD, end(lease, ended_at)).unwrap();
+    for _ in 0..4 {
+        assert!(node.step(CHILD, delayed.clone()).is_none() && !node.attach("x", lease, None), "LEASE-8");
+        node.expire_after(CHILD, 6_000);
+    }
+    let query = LocalQuery { group: CHILD, epoch: 0, min_index: 0, kind: LocalQueryKind::Status };
+    let status = node.store.local_query(&query, 1 << 20);
+    assert!(matches!(&status, Ok(LocalQueryResponse::Status(it)) if (it.leases, it.due_ms) == (0, None)), "{status:?}");
+}
+
+#[test]
+fn lease_8_the_first_partition_knows_where_a_split_has_moved_the_keys_of_its_leases() {
+    let mut node = Node::at_level(4);
+    let unrecorded = node.grant();
+    node.apply(PARENT, None, &Command::Raise { level: LEVEL });
+    let (moved, stayed) = (node.grant(), node.grant());
+    assert!(node.attach("x", moved, None) && node.attach("a", stayed, None));
+    node.split();
+    assert_eq!(node.adopters(moved), [("x".into(), Bytes::new())]);
+    node.apply(PARENT, None, &Command::Sweep);
+    assert_eq!((node.adopters(moved), node.adopters(stayed)), (vec![("x".into(), "x\0".into())], vec![]));
+    assert_eq!(node.adopters(unrecorded), [("m".into(), Bytes::new())]);
+
+    assert!(!node.attach("y", stayed, None), "an inherited lease must be adopted first");
+    let adopt = node.share(stayed);
+    node.step(CHILD, adopt).unwrap();
+    assert!(node.attach("y", stayed, None));
+    node.assert_consistent();
+}
+
+#[test]
+fn lease_9_on_expiry_does_not_overwrite_what_was_written_after_the_end() {
+    let mut node = Node::at_level(LEVEL);
+    node.split();
+    let lease = node.grant();
+    let adopt = node.share(lease);
+    node.step(CHILD, adopt).unwrap();
+    assert!(node.attach("x", lease, Some("primary")) && node.attach("y", lease, Some("status")));
+    node.expire_after(PARENT, 2_000);
+    node.step(CHILD, LeaseStep::Close { leases: vec![lease] }).unwrap();
+    node.write(CHILD, put("status", "written before the end"));
+    let ended_at = node.step(PARENT, end(lease, None));
+    node.write(CHILD, put("primary", "successor"));
+    node.step(CHILD, end(lease, ended_at)).unwrap();
+    let values = ["primary", "status", "x"].map(|key| node.get(key));
+    assert_eq!(values, [Some("successor".into()), Some("expired".into()), None], "LEASE-9");
+}

@@ -1,0 +1,86 @@
+//! Tests that revisions follow real time across partitions, although the nodes' clocks differ (PART-6).
+
+use super::{are_stable, await_partitions, client_at, run_ok};
+use crate::support::{TIMEOUT, healthy, put_file, server_with_faults, test_cluster_of};
+use mareedb_api::v1;
+use mareedb_client::{Client, Event, prefix};
+use mareedb_testbed::cluster::Node;
+use mareedb_testbed::http::json_u64;
+use mareedb_testbed::tls::Protection;
+use nix::sys::signal::Signal;
+use tokio::time::timeout;
+
+async fn list_at(client: &Client, prefix: &'static str, revision: u64) -> (u64, Vec<u64>) {
+    let mut request = v1::RangeRequest { prefix: Some(prefix.into()), revision, ..Default::default() };
+    let page = client.next_page(&mut request).await.unwrap();
+    (page.revision, page.items.iter().map(|item| item.mod_revision).collect())
+}
+
+/// Writes the keys "a" and "z" through different nodes, and checks the revisions of the writes and of lists. Returns
+/// the revisions of the writes.
+pub async fn check_real_time_order(nodes: &[Node]) -> Vec<u64> {
+    let (clients, mut written) = (Vec::from_iter(nodes.iter().map(client_at)), Vec::new());
+    for round in 0..3 {
+        let [first, second, reader] = [0, 1, 2].map(|at| &clients[(round + at) % 3]);
+        let (cause, effect) = (first.put("a", "1").await.unwrap(), second.put("z", "1").await.unwrap());
+        assert!(written.last() < Some(&cause) && cause < effect, "PART-6: {written:?}, {cause}, {effect}");
+        assert_eq!(list_at(reader, "a", effect).await, (effect, vec![cause]));
+        let (listed, _) = list_at(first, "a", 0).await;
+        assert_eq!(list_at(reader, "z", listed).await, (listed, vec![effect]), "a list covers other partitions");
+        written.extend([cause, effect]);
+    }
+    written
+}
+
+async fn commit_index(node: &Node, group: u64) -> u64 {
+    let status = node.get_json("/v1/cluster").await.unwrap();
+    let group = status["groups"].as_array().unwrap().iter().find(|it| json_u64(&it["id"]) == Some(group)).unwrap();
+    json_u64(&group["commit_index"]).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn part_6_revisions_follow_real_time_whatever_the_clocks_say() {
+    let testbed = healthy(test_cluster_of(server_with_faults(), 3, "").protected_by(Protection::Users)).await;
+    let nodes = &testbed.cluster.nodes;
+    put_file(&nodes[0], "clock", "300");
+    let client = client_at(&nodes[2]);
+    run_ok(&nodes[0], &["partition", "split", "m", "t"]);
+    for (partition, leader) in [("1", "node1"), ("2", "node3"), ("3", "node2")] {
+        run_ok(&nodes[0], &["partition", "move", partition, "--leader", leader]);
+    }
+    let is_placed = |all: &[v1::PartitionStatus]| {
+        all.iter().map(|it| it.leader.as_deref()).eq(["node1", "node3", "node2"].map(Some))
+    };
+    await_partitions(&nodes[2], "the leaders", |all| are_stable(all) && is_placed(all)).await;
+
+    // A watch delivers the writes in their order, and makes the idle partition log nothing for them.
+    let mut watch = client.watch(prefix("")).await.unwrap();
+    let (before, mut written, mut delivered) = (commit_index(&nodes[2], 2).await, Vec::new(), Vec::new());
+    for _ in 0..3 {
+        written.extend(check_real_time_order(nodes).await);
+    }
+    while delivered.len() < written.len() {
+        delivered.extend(timeout(TIMEOUT, watch.changes()).await.unwrap().unwrap().iter().map(|it| it.revision));
+    }
+    assert_eq!(delivered, written);
+    // The new leader may log its first entries and a seal.
+    assert!(commit_index(&nodes[2], 2).await <= before + 4);
+
+    // The watch of an idle partition reaches the revision of a list on another node.
+    let request = v1::WatchRequest { ranges: vec![prefix("n")], progress_ms: 100, ..Default::default() };
+    let mut idle = client.watch_by(request).await.unwrap();
+    let (listed, _) = list_at(&client_at(&nodes[0]), "n", 0).await;
+    let reached = async { while !matches!(idle.next().await.unwrap(), Event::Progress(at) if at >= listed) {} };
+    timeout(TIMEOUT, reached).await.expect("WATCH-7");
+
+    // Neither a restarted issuer of tickets nor a new one repeats a ticket.
+    let leader = &nodes[testbed.cluster.leader().await.unwrap()];
+    let killed = leader.signal_daemon("consensusd", Signal::SIGKILL).unwrap();
+    leader.await_restart("consensusd", killed, TIMEOUT).await.unwrap();
+    written.extend(check_real_time_order(nodes).await);
+    crate::support::await_healthy(&testbed).await;
+    run_ok(leader, &["cluster", "transfer-leadership"]);
+    written.extend(check_real_time_order(nodes).await);
+    assert!(written.is_sorted(), "{written:?}");
+    run_ok(&nodes[1], &["tamperlock", "verify"]);
+}

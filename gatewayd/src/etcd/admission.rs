@@ -33,6 +33,12 @@ impl Exchange<'_> {
         if !is_required || self.api.service.finds_leader().await { Ok(()) } else { Err(EtcdError::NoLeader) }
     }
 
+    /// Waits until a queued call should fail because this node has no leader.
+    pub(super) async fn leader_absent(&self, is_required: bool) {
+        let service = &self.api.service;
+        if is_required { service.leader_lost().await } else { service.leader_overdue().await }
+    }
+
     /// Admits a unary call before its body is read. A status call needs no place.
     pub(super) fn enter(&self, kind: ResponseKind) -> Result<Option<SemaphorePermit<'_>>, EtcdError> {
         let place = (kind != ResponseKind::Status).then(|| self.api.unary_calls.try_acquire());

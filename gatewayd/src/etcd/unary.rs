@@ -10,6 +10,7 @@ use crate::limits::byte_budget::{Metered, RequestCapacity};
 use crate::limits::memory::SMALL_BYTES;
 use crate::limits::request_queue::Need;
 use crate::limits::responses::{ResponseBody, ResponseCapacity, ResponseKind, wait_for_capacity};
+use crate::limits::uploads::Uploads;
 use crate::rest::convert;
 use crate::service::etcd::{EtcdError, Listed};
 use axum::extract::Request;
@@ -24,9 +25,6 @@ use tokio::time::Instant;
 
 /// The time for executing a request without `grpc-timeout`, as in an etcd with default settings.
 const DEFAULT_TIMEOUT_MS: u64 = 7_000;
-
-/// A large request has reserved memory for which others may be waiting, so its body must keep arriving.
-const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The time limits of a call. Waiting for memory does not count as execution, just as etcd does not time an upload.
 #[derive(Clone, Copy)]
@@ -126,6 +124,8 @@ impl Exchange<'_> {
         let length = length.and_then(|length| usize::try_from(length).ok());
         let mut ticket = queue.enter().ok_or(EtcdError::TooManyRequests)?;
         let until = Instant::now() + Duration::from_millis(router.config.limits.timeout_ms_max);
+        let uploads = request.extensions_mut().remove::<Uploads>().unwrap_or_default();
+        let needs_leader = requires_leader(request.headers());
         let (mut decoder, mut found, mut received) = (self.decoder(&mut request), None, 0);
         let mut body = Metered::request(request, None, until).into_body();
         let (first_window, stream_window) =
@@ -144,19 +144,26 @@ impl Exchange<'_> {
                 let waiting_bytes =
                     if frames <= 1 && held <= first_window { first_window } else { held + stream_window };
                 let (need, started) = (Need { bytes, waiting_bytes, is_complete: found.is_some() }, Instant::now());
-                ticket = queue.cover(ticket, need, deadline).await.ok_or(EtcdError::TooManyRequests)?;
+                ticket = tokio::select! {
+                    biased;
+                    ticket = queue.cover(ticket, need, deadline) => ticket.ok_or(EtcdError::TooManyRequests)?,
+                    () = self.leader_absent(needs_leader) => return Err(EtcdError::NoLeader),
+                };
                 body.postpone(started.elapsed());
             }
             if found.is_none() {
                 decoder.expect(expected);
             }
             let frame = match bytes > SMALL_BYTES {
-                true => tokio::time::timeout(UPLOAD_PAUSE_MAX, body.frame()).await.map_err(|_| EtcdError::TimedOut)?,
+                true => uploads.next(body.frame()).await.ok_or(EtcdError::TimedOut)?,
                 false => body.frame().await,
             };
             let Some(frame) = frame else { break };
             let data = frame.map_err(body_error)?.into_data().unwrap_or_default();
             received += data.len();
+            if received > first_window {
+                uploads.on_progress();
+            }
             decoder.push(&data);
             while let Some(message) = decoder.next_offloaded().await? {
                 if found.replace(message).is_some() {

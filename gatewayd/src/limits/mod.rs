@@ -10,6 +10,7 @@ pub(crate) mod request_queue;
 pub mod responses;
 pub mod shutdown;
 pub(crate) mod sizes;
+pub(crate) mod uploads;
 
 /// The maximum number of concurrent requests per HTTP/2 connection.
 pub(crate) const STREAMS_MAX: u32 = 256;

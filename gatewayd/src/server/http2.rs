@@ -8,6 +8,7 @@ use super::middleware::{Gate, ReceivedBody};
 use super::{LATE_FRAMES_MAX, PENDING_RESETS_MAX, PING_INTERVAL, ServeResult};
 use crate::limits::STREAMS_MAX;
 use crate::limits::responses::{OpenRequest, ResponseBody, Watchdog};
+use crate::limits::uploads::Uploads;
 use crate::rest::expects_continue;
 use crate::tls::Socket;
 use bytes::Bytes;
@@ -40,6 +41,8 @@ const ETCD_WINDOW_BYTES: u32 = 16 << 20;
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 /// The time limit for the response to a ping, which may be queued behind a slow upload.
 const PONG_LIMIT: Duration = Duration::from_secs(60);
+/// The same limit on the etcd port, where it is etcd's default.
+const ETCD_PONG_LIMIT: Duration = Duration::from_secs(20);
 /// The longest delay of a response while the unread rest of its request arrives.
 const DISCARD_LIMIT: Duration = Duration::from_millis(500);
 /// The most that is received of a request body that nobody reads.
@@ -71,8 +74,9 @@ pub(super) async fn serve(
             .max_pending_accept_reset_streams(ETCD_STREAMS_MAX as usize);
     }
     let mut connection = builder.handshake(stream).await?;
-    let mut hangs = pin!(until_client_hangs(connection.ping_pong().expect("the ping handle is taken only once")));
-    let executor = watchdog.stream_executor();
+    let pings = connection.ping_pong().expect("the ping handle is taken only once");
+    let mut hangs = pin!(until_client_hangs(pings, if etcd_socket.is_some() { ETCD_PONG_LIMIT } else { PONG_LIMIT }));
+    let (executor, uploads) = (watchdog.stream_executor(), Uploads::default());
     loop {
         tokio::select! {
             biased;
@@ -84,6 +88,7 @@ pub(super) async fn serve(
                 if let Some(socket) = &etcd_socket {
                     let (id, withheld) = (sender.stream_id().as_u32(), budgets.stream_window - budgets.first_window);
                     request.body_mut().window = Some(WithheldWindow::new(socket.clone(), id, withheld));
+                    request.extensions_mut().insert(uploads.clone());
                     executor.execute(respond_etcd(gate.call(request), sender, is_head));
                 } else {
                     let (body_wanted, (pass_unread, unread)) = (Arc::new(Notify::new()), oneshot::channel());
@@ -97,10 +102,10 @@ pub(super) async fn serve(
     }
 }
 
-async fn until_client_hangs(mut pings: PingPong) {
+async fn until_client_hangs(mut pings: PingPong, limit: Duration) {
     loop {
         sleep(PING_INTERVAL).await;
-        if timeout(PONG_LIMIT, pings.ping(Ping::opaque())).await.is_err() {
+        if timeout(limit, pings.ping(Ping::opaque())).await.is_err() {
             return;
         }
     }

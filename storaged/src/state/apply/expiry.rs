@@ -11,6 +11,7 @@ use super::{ApplyContext, bulk_delete, shared_leases};
 use crate::state::error::StoreError;
 use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::keys::{self, Due};
+use crate::state::read::stored::Stored;
 use crate::state::records::{self, Adopters, Lease, NEVER, Sharing, StateRecord};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
@@ -393,8 +394,13 @@ pub(super) fn history_fits(batch: &Batch, id: u64, bytes_max: Option<u64>) -> Re
     let (all, mut bytes) = (keys::leased(id, b""), 0);
     batch.scan(all.clone(), after_prefix(&all), |pair, _| {
         let key = &pair[all.len()..];
-        let value = write::current(batch, key)?.and_then(|version| version.value);
-        bytes += history_bytes(key, value.map_or(0, |value| value.len() as u64));
+        let current = keys::current(key);
+        // Only the value's length is needed, which its pointer records.
+        batch.scan_stored(current.clone(), Bound::Included(current), |current, raw| {
+            let (_, value_bytes) = Stored::current((current, raw)).load(batch.base(), true)?;
+            bytes += history_bytes(key, value_bytes as u64);
+            Ok(false)
+        })?;
         Ok(bytes <= bytes_max)
     })?;
     Ok(bytes <= bytes_max)

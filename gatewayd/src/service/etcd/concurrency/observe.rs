@@ -38,6 +38,8 @@ impl Observer {
             match (event.r#type(), event.kv.filter(is_leader)) {
                 (_, None) => {}
                 (EventType::Delete, Some(_)) => self.watch = None,
+                // A transaction has deleted the leader's key and created it again, at the end of the queue.
+                (EventType::Put, Some(kv)) if kv.version == 1 && self.leader.is_some() => self.watch = None,
                 (EventType::Put, Some(kv)) => {
                     let header = self.queue.service.header(Revision(kv.mod_revision.cast_unsigned()));
                     self.leader = Some(kv);

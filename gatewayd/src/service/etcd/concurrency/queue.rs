@@ -12,7 +12,6 @@ use pb::compare::{CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request;
 use pb::response_op::Response;
-use pb::watch_create_request::FilterType;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -181,13 +180,13 @@ impl Queue {
             Err(error) => return Err(error),
         };
         let Some(predecessor) = first_key(&response, 0) else { return Ok(response.header) };
-        let deletion = |key: &Bytes| pb::WatchCreateRequest {
+        // A transaction that deletes a key and creates it again appears as a put.
+        let change = |key: &Bytes| pb::WatchCreateRequest {
             key: key.clone(),
             start_revision: revision_of(response.header) + 1,
-            filters: vec![FilterType::Noput.into()],
             ..Default::default()
         };
-        let watches = vec![deletion(&predecessor.key), deletion(&member.key)];
+        let watches = vec![change(&predecessor.key), change(&member.key)];
         next_events(&mut self.service.watch_all(&self.caller, watches)).await?;
         Ok(None)
     }

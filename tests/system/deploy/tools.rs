@@ -36,6 +36,7 @@ fn console_units() {
 }
 
 #[test]
+#[ignore = "runs in ./test --long"]
 fn console_appearance() {
     check_console("looks");
 }

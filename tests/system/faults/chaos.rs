@@ -122,6 +122,7 @@ async fn invariants_hold_during_splits_and_moves_and_a_stale_scan_is_detected() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs in ./test --long"]
 async fn tampered_replicas_are_detected_reported_and_healed() {
     let faults = [(3, "odd-outcome"), (4, "tree-edited")];
     let plans = faults.map(|(seed, fault)| plan(seed, fault, PlantedFault::None));

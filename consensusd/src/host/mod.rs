@@ -241,7 +241,7 @@ impl Host {
             replica.update_accept_policy(|intake| intake.snapshots = SnapshotSources::None);
         }
         if replica.group().is_meta() {
-            self.tickets.set_meta(replica.clone());
+            self.tickets.set_meta(&replica);
         } else if !replica.group().is_etcd() {
             replica.proposals().set_tickets(self.tickets.clone());
         }

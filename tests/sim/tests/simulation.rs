@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 /// The planted faults that need a long simulated run. They are checked by `./test --long`.
-const SLOW_FAULTS: [&str; 13] = [
+const SLOW_FAULTS: [&str; 15] = [
     "DropsUnconfirmed",
+    "FloorIgnored",
     "ForeignKeysRead",
     "ForeignKeysWritten",
     "GapsKept",
@@ -19,6 +20,7 @@ const SLOW_FAULTS: [&str; 13] = [
     "RepeatsApplied",
     "RestoreAlways",
     "SleepsUnconfirmed",
+    "TicketCached",
 ];
 
 /// Runs the simulator and returns its output. It uses one thread, because other tests run concurrently.

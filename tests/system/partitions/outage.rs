@@ -106,14 +106,14 @@ async fn a_cluster_that_loses_three_of_five_nodes_is_recovered_group_by_group() 
     let mut testbed = restored_layout().await;
     let nodes = &mut testbed.cluster.nodes;
     let client = client_at(&nodes[2]);
+    let shared = grant(&nodes[0], "10m");
+    assert_eq!([put_with(&nodes[0], "b", &shared).await, put_with(&nodes[0], "o", &shared).await], [200; 2]);
+    client.delete("o").await.unwrap();
     for key in ["a", "n", "z"] {
         client.put(key, "kept").await.unwrap();
     }
     await_output(&nodes[2], &["get", "n", "--stale"], "kept").await;
     check_screens(&nodes[0]).await;
-    let shared = grant(&nodes[0], "10m");
-    assert_eq!([put_with(&nodes[0], "b", &shared).await, put_with(&nodes[0], "o", &shared).await], [200; 2]);
-    client.delete("o").await.unwrap();
 
     nodes[3..].iter_mut().for_each(|node| node.kill9().unwrap());
     check_other_partitions(&nodes[2]).await;

@@ -56,7 +56,7 @@ impl Floor {
             {
                 let mut state = self.state.lock();
                 state.floor = state.floor.max(revision);
-                if state.in_flight.range(..revision).next().is_none() {
+                if state.in_flight.range(..revision).next().is_none() || failpoint(Failpoint::FloorIgnored) {
                     return;
                 }
             }

@@ -19,8 +19,8 @@ use mareedb_ipc::wire::{ReplicaId, Revision};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use parking_lot::Mutex;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// The delay before a failed request is repeated.
@@ -38,7 +38,7 @@ pub struct Tickets {
 #[derive(Default)]
 struct Shared {
     /// This node's replica of the meta group, which knows the leader.
-    meta: Mutex<Option<Replica>>,
+    meta: Mutex<Weak<super::Shared>>,
     /// The revision that the next ticket must exceed.
     above: AtomicU64,
     is_in_use: AtomicBool,
@@ -55,8 +55,8 @@ impl Tickets {
     }
 
     /// Sets this node's replica of the meta group.
-    pub fn set_meta(&self, meta: Replica) {
-        *self.shared.meta.lock() = Some(meta);
+    pub fn set_meta(&self, meta: &Replica) {
+        *self.shared.meta.lock() = Arc::downgrade(&meta.0);
     }
 
     /// Records that a partition takes its revisions from tickets and has reached `clock`.
@@ -82,7 +82,7 @@ impl Tickets {
     pub async fn take(&self, above: Revision) -> Result<Revision, ConsensusError> {
         self.exceed(above);
         let last = Revision(self.shared.last.load(Ordering::Relaxed));
-        if failpoint(Failpoint::TicketCached) && above.unix_ms() < last.unix_ms() + 200 {
+        if failpoint(Failpoint::TicketCached) && (1..last.unix_ms() + 200).contains(&above.unix_ms()) {
             return Ok(last);
         }
         let ticket = self.rounds.next().await?;
@@ -97,7 +97,7 @@ fn leader_of(meta: &Replica) -> Option<ReplicaId> {
 
 impl Shared {
     async fn request(self: Arc<Self>) -> Result<Revision, ConsensusError> {
-        let meta = || self.meta.lock().clone().ok_or(ConsensusError::NotReady);
+        let meta = || self.meta.lock().upgrade().map(Replica).ok_or(ConsensusError::NotReady);
         let (_, timeout) = meta()?.raft().election_timeout();
         let attempts = async {
             loop {

@@ -142,11 +142,8 @@ pub async fn run(args: &Args) -> Result<(), String> {
             args.rate, args.clients
         ));
     }
-    let mut local = if args.bft {
-        LocalCluster::start_bft(&args.dir).await?
-    } else {
-        LocalCluster::start(3, &args.dir, "").await?
-    };
+    let mut local =
+        if args.bft { LocalCluster::start_bft(&args.dir).await? } else { LocalCluster::start(&args.dir).await? };
     let cluster = &mut local.cluster;
     let boundaries =
         (1..args.partitions).map(|number| format!("failover-{:03}", number * args.clients / args.partitions));

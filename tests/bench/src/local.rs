@@ -21,12 +21,12 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Empties `dir` and starts nodes in it, appending `config` to each node's configuration.
+    /// Empties `dir` and starts three nodes of the current build in it.
     ///
     /// # Errors
     /// Returns an error if the nodes do not start or are not healthy within a minute.
-    pub async fn start(nodes: u8, dir: &Path, config: &str) -> Result<LocalCluster, String> {
-        LocalCluster::start_in(&this_server()?, nodes, dir, config, false).await
+    pub async fn start(dir: &Path) -> Result<LocalCluster, String> {
+        LocalCluster::start_build(&this_server()?, dir).await
     }
 
     /// Starts seven nodes in BFT mode.
@@ -34,7 +34,7 @@ impl LocalCluster {
     /// # Errors
     /// See [`LocalCluster::start`].
     pub async fn start_bft(dir: &Path) -> Result<LocalCluster, String> {
-        LocalCluster::start_in(&this_server()?, 7, dir, "", true).await
+        LocalCluster::start_in(&this_server()?, 7, dir, true).await
     }
 
     /// Starts three nodes of the given server executable.
@@ -42,23 +42,17 @@ impl LocalCluster {
     /// # Errors
     /// See [`LocalCluster::start`].
     pub async fn start_build(server: &Path, dir: &Path) -> Result<LocalCluster, String> {
-        LocalCluster::start_in(server, 3, dir, "", false).await
+        LocalCluster::start_in(server, 3, dir, false).await
     }
 
-    async fn start_in(
-        server: &Path,
-        nodes: u8,
-        dir: &Path,
-        config: &str,
-        is_bft: bool,
-    ) -> Result<LocalCluster, String> {
+    async fn start_in(server: &Path, nodes: u8, dir: &Path, is_bft: bool) -> Result<LocalCluster, String> {
         let dir = lock_and_empty(dir)?;
         let addresses = Addresses::claim(nodes);
         let mut cluster = Cluster::prepare(&Options {
             server: server.to_owned(),
             dir: dir.path().to_owned(),
             hosts: addresses.hosts.clone(),
-            config: config.into(),
+            config: String::new(),
         })
         .map_err(to_text)?;
         if is_bft {

@@ -47,12 +47,6 @@ enum Command {
     Partitions(mareedb_bench::partitions::Args),
     /// Freeze the leader's file system and compare the write outage with etcd. Requires root.
     Stall(mareedb_bench::stall::Args),
-    /// Measure the CPU cost of open console pages.
-    Viewers(mareedb_bench::viewers::Args),
-    /// Measure the latency of TamperLock proofs and seals.
-    Proofs(mareedb_bench::proofs::Args),
-    /// Trace every thread wake-up between a request and its response. Requires perf and root.
-    Wakeups(mareedb_bench::wakeups::Args),
     /// Measure the memory and event latency of many watches, and verify that no event is missed while nodes are killed.
     Watch(mareedb_bench::watch::Args),
     /// Compare backup, restore and import throughput with the disk's read throughput.
@@ -120,9 +114,6 @@ async fn run(command: &Command) -> Result<(), String> {
         Command::Members(args) => mareedb_bench::members::run(args).await,
         Command::Partitions(args) => mareedb_bench::partitions::run(args).await,
         Command::Stall(args) => mareedb_bench::stall::run(args).await,
-        Command::Viewers(args) => mareedb_bench::viewers::run(args).await,
-        Command::Proofs(args) => mareedb_bench::proofs::run(args).await,
-        Command::Wakeups(args) => mareedb_bench::wakeups::run(args).await,
         Command::Watch(args) => mareedb_bench::watch::run(args).await,
         Command::Backup(args) => mareedb_bench::backup::run(args).await,
         Command::Space(args) => mareedb_bench::space::run(args).await,

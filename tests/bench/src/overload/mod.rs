@@ -106,7 +106,7 @@ struct Report {
 /// Runs the benchmark and prints the report.
 ///
 /// # Errors
-/// Returns an error if the cluster does not start, or fails or misbehaves under load. Missing a latency goal is not an
+/// Returns an error if the cluster does not start, or fails or misbehaves under load. High latency is not an
 /// error.
 pub async fn run(args: &Args) -> Result<(), String> {
     check_value_bytes(args.value_bytes, &[Api::MareeGrpc], &args.config)?;
@@ -289,7 +289,7 @@ fn print(args: &Args, report: &Report, all: &Counts) -> Result<(), String> {
         rate(|second| second.unsent)
     );
     println!(
-        "accepted {:.0}/s, p50 {:.1} ms, p99 {:.1} ms: {:.1} times the unloaded p99 (goal: 5)",
+        "accepted {:.0}/s, p50 {:.1} ms, p99 {:.1} ms: {:.1} times the unloaded p99",
         rate(|second| second.accepted),
         ms(all.accepted_us.value_at_quantile(0.5)),
         ms(report.accepted_p99_us),

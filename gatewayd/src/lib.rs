@@ -114,7 +114,7 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
     })?;
     let stats = NodeStats::new(router.clone(), status_pages.clone(), samples);
     let services = Services::new(&router);
-    services.etcd.share_revisions(status_page.clone());
+    services.etcd.share_revisions(status_page.clone(), status_pages.storage.clone());
     let discovery = Arc::new(Discovery::new(&router.config));
     let console = Console::new(
         router.clone(),

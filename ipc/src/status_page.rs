@@ -70,6 +70,7 @@ pub enum Gauge {
     /// The free space in bytes below which deletes must wait for the cleanup of earlier deletes. Set by storaged.
     DeleteReserveBytes,
     /// The highest revision in a response of the etcd API. gatewayd sets this and resumes from it after a restart.
+    /// On storaged's page, it is the value that had been saved when storaged started.
     EtcdRevision,
 }
 

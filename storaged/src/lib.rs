@@ -13,6 +13,7 @@ pub mod io;
 pub mod log;
 pub mod offline_recovery;
 pub mod reader;
+mod reported_revision;
 pub mod shard;
 pub mod state;
 mod status_page;
@@ -23,6 +24,7 @@ use mareedb_config::Config;
 use mareedb_ipc::{Channel, ExitCode, Gauge, Inheritance, RingError, Role, StatusPageWriter, Waiter};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use reported_revision::ReportedRevision;
 use shard::open::{log_options, open_shard_log, store_options};
 use shard::{Acknowledged, Parts, Responder};
 use state::Store;
@@ -83,7 +85,15 @@ fn failed(exit: ExitCode, error: &dyn std::fmt::Display) -> ExitReason {
 /// marker.
 fn serve(mut inheritance: Inheritance, config: &Config, data_dir: &mut Option<PathBuf>) -> ExitReason {
     match start(&mut inheritance, config, data_dir) {
-        Ok(running) => running.watch(),
+        Ok(running) => {
+            let reported = running.reported.clone();
+            let exit_reason = running.watch();
+            // gatewayd has stopped already, so this covers all of its responses.
+            if matches!(exit_reason, ExitReason::Stopped) {
+                reported.save();
+            }
+            exit_reason
+        }
         Err(exit_reason) => exit_reason,
     }
 }
@@ -91,6 +101,7 @@ fn serve(mut inheritance: Inheritance, config: &Config, data_dir: &mut Option<Pa
 struct Running {
     status_page: StatusPageWriter,
     status: StatusPublisher,
+    reported: Arc<ReportedRevision>,
     shards: Vec<(JoinHandle<ExitReason>, Arc<AtomicU64>)>,
     /// The threads of all readers.
     readers: Vec<JoinHandle<RingError>>,
@@ -160,6 +171,10 @@ fn start(
             .map_err(|error| ExitReason::spawn_failed(&error))?;
         shards.push((handle, turns));
     }
+    let reported = ReportedRevision::load(&data_dir, &status_page, inheritance.peer_status_page(Role::Gateway));
+    if config.etcd.enabled {
+        reported.clone().keep_saving().map_err(|error| ExitReason::spawn_failed(&error))?;
+    }
     let mut readers = Vec::new();
     for number in 0..inheritance.topology().readers {
         let channel = Channel::Read(number);
@@ -178,6 +193,7 @@ fn start(
     Ok(Running {
         status_page,
         status: status.map_err(|error| ExitReason::spawn_failed(&error))?,
+        reported,
         shards,
         readers,
         stop,

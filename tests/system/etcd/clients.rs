@@ -1,11 +1,16 @@
 //! Tests what etcd's clients rely on when a node lags, is busy or has lost its quorum.
 
 use super::{EtcdClient, bytes, etcd_cluster};
-use crate::support::{await_one_leader, poll_until};
+use crate::support::{await_one_leader, poll_until, stop};
 use futures::future::{join_all, try_join_all};
 use futures::stream;
 use mareedb_api::etcd as pb;
+use mareedb_ipc::file_broker::SharedValue;
+use mareedb_testbed::cluster::Node;
+use nix::sys::signal::Signal;
 use pb::watch_create_request::FilterType;
+use std::fs::File;
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 use tonic::{Code, Request, Status};
 
@@ -43,6 +48,45 @@ async fn a_burst_waits_for_its_slots_and_each_writer_reads_its_write() {
         write_and_read(number).await.unwrap();
     }
     each_lease_ends_in_its_own_revision(&clients[0]).await;
+}
+
+/// ETCD-14
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_restarts_without_a_quorum_serves_nothing_older_than_its_responses() {
+    let mut testbed = etcd_cluster(3, "").await;
+    await_one_leader(&testbed).await;
+    let leader = testbed.cluster.leader().await.unwrap();
+    let nodes = &mut testbed.cluster.nodes;
+    nodes.rotate_left(leader);
+    let read = async |node: &Node| {
+        let mut request = Request::new(serializable("k"));
+        request.set_timeout(Duration::from_secs(2));
+        Ok::<_, Status>(EtcdClient::new(node.etcd()).kv().range(request).await?.into_inner().kvs[0].value.clone())
+    };
+    let client = EtcdClient::new(nodes[1].etcd());
+    client.put("k", "old").await.unwrap();
+    assert_eq!(read(&nodes[1]).await.unwrap(), "old");
+
+    // This follower responds to a write that its replica never receives.
+    nodes[1].signal_daemon("consensusd", Signal::SIGSTOP).unwrap();
+    let revision = client.put("k", "new").await.unwrap();
+    let saved =
+        || SharedValue::<u64>::from(OwnedFd::from(File::open(nodes[1].data.join("etcd-revision")).ok()?)).read();
+    poll_until(async || (saved() == Some(revision.unsigned_abs())).then_some(()).ok_or("not saved".into())).await;
+    nodes[1..].iter_mut().for_each(|node| node.kill9().unwrap());
+    assert_eq!(read(&nodes[0]).await.unwrap(), "new");
+    stop(&mut nodes[0]);
+
+    nodes[1].start().unwrap();
+    let rejection = async || client.leases().lease_leases(with_leader(Default::default())).await.unwrap_err();
+    poll_until(async || Some(rejection().await).filter(|it| it.message().contains("no leader")).ok_or("down".into()))
+        .await;
+    assert_ne!(read(&nodes[1]).await.unwrap_or_default(), "old", "ETCD-14");
+    nodes[1].kill9().unwrap();
+
+    // A replica that has all responses of its node needs no leader.
+    nodes[0].start().unwrap();
+    assert_eq!(poll_until(async || read(&nodes[0]).await.map_err(|status| status.to_string())).await, "new");
 }
 
 /// ETCD-13

@@ -2,7 +2,8 @@
 //!
 //! The leader responds to a forwarded request before this node's replica has applied it, and a restarted storaged
 //! returns to an older state. Serializable reads therefore require a log index that covers the reported revisions.
-//! The highest of them is also on gatewayd's status page, which outlives the process.
+//! The highest of them is also on gatewayd's status page, which outlives the process, and storaged saves it from there
+//! for the next start of the node.
 
 use super::{EtcdError, EtcdService};
 use crate::failpoint::{Failpoint, failpoint};
@@ -10,7 +11,7 @@ use crate::router::ReadFrom;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::etcd::{PageQuery, Span};
-use mareedb_ipc::{Gauge, StatusPageWriter};
+use mareedb_ipc::{Gauge, StatusPageReader, StatusPageWriter};
 use parking_lot::Mutex;
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -23,6 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct Reported {
     state: Mutex<State>,
     status_page: OnceLock<StatusPageWriter>,
+    storage_page: OnceLock<StatusPageReader>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -39,7 +41,8 @@ struct State {
 
 impl Reported {
     pub(super) fn new() -> Reported {
-        Reported { state: Mutex::new(State { events: 1, ..State::default() }), status_page: OnceLock::new() }
+        let state = Mutex::new(State { events: 1, ..State::default() });
+        Reported { state, status_page: OnceLock::new(), storage_page: OnceLock::new() }
     }
 
     pub(super) fn revision(&self) -> Revision {
@@ -60,6 +63,11 @@ impl Reported {
         self.state.lock().events += 1;
     }
 
+    /// Returns the highest revision that the node reported before it started. It is valid once storaged has responded.
+    fn saved(&self) -> Revision {
+        Revision(self.storage_page.get().map_or(0, |page| page.get(Gauge::EtcdRevision)))
+    }
+
     fn cover(&self, index: u64, revision: Revision, events: u64) -> ReadFrom {
         let mut state = self.state.lock();
         state.index = state.index.max(index);
@@ -71,7 +79,8 @@ impl Reported {
 
 impl EtcdService {
     /// Adopts the highest revision that previous processes have reported, and records later ones for the next process.
-    pub(crate) fn share_revisions(&self, status_page: StatusPageWriter) {
+    pub(crate) fn share_revisions(&self, status_page: StatusPageWriter, storage_page: StatusPageReader) {
+        self.reported.storage_page.get_or_init(|| storage_page);
         self.reported.add(Revision(status_page.reader().get(Gauge::EtcdRevision)));
         self.reported.status_page.get_or_init(|| status_page);
     }
@@ -86,11 +95,15 @@ impl EtcdService {
         let probe = |from, until| Box::pin(self.router.read_etcd_page(&query, from, until));
         loop {
             if known.covered_events == known.events || !self.finds_leader().await {
-                if known.covered_revision >= known.revision || failpoint(Failpoint::ResponsesForgotten) {
+                // Any index from a leader covers the responses from before the node started.
+                let covers_saved = known.covered_events > 0;
+                if (covers_saved && known.covered_revision >= known.revision)
+                    || failpoint(Failpoint::ResponsesForgotten)
+                {
                     return Ok(ReadFrom::Index(known.index));
                 }
                 let page = probe(ReadFrom::Index(known.index), deadline).await??;
-                if page.newest >= known.revision {
+                if page.newest >= known.revision && (covers_saved || page.newest >= self.reported.saved()) {
                     return Ok(self.reported.cover(page.applied_index, page.newest, 0));
                 }
             }
@@ -155,7 +168,7 @@ mod tests {
     async fn etcd_14_a_restarted_gateway_knows_the_responses_of_its_predecessor() {
         let status_page = mareedb_ipc::testing::NodeInProcess::small("{}").memory().status_page();
         // As on a node without a leader, the restart itself is no reason to ask one.
-        let start = |etcd: &EtcdService| etcd.share_revisions(status_page.clone());
+        let start = |etcd: &EtcdService| etcd.share_revisions(status_page.clone(), status_page.reader());
         for (revision, expected) in [(5, 0), (6, 1)] {
             let predecessor = TestNode::new(Config::default());
             start(&predecessor.services.etcd);

@@ -7,7 +7,8 @@
 
 use super::election_cause::ElectionCause;
 use super::tickets::Tickets;
-use super::tickets::floor::{Floor, StampedBatch};
+use super::tickets::floor::Floor;
+use super::tickets::stamper::Stamper;
 use super::write_trace::{Slowest, WriteTracer};
 use crate::clock::Clock;
 use crate::gateway_replies::{Call, GatewayReplies};
@@ -18,18 +19,15 @@ use crate::rpc::command_limit::{EffectiveLimit, LimitSource};
 use crate::rt;
 use crate::storage::log_link::LogLink;
 use bytes::Bytes;
-use futures::StreamExt;
-use futures::stream::BoxStream;
-use mareedb_ipc::wire::stable::command::{
-    Command, Outcome, Rules, SessionRef, Stamp, Txn, encode_command, needed_ticket,
-};
+use futures::{Stream, StreamExt};
+use mareedb_ipc::wire::stable::command::{Command, Outcome, Rules, SessionRef, Stamp, Txn, encode_command};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
-use mareedb_ipc::wire::stable::ticket::{Ticket, ticket_after};
+use mareedb_ipc::wire::stable::ticket::Ticket;
 use mareedb_ipc::wire::{NodeId, RandomId, decode};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
@@ -66,12 +64,7 @@ struct Shared {
     /// The unreported limit that the last warning was about. Used to suppress repeated warnings.
     warned_of: Mutex<Option<LimitSource>>,
     slowest: Arc<Slowest>,
-    /// Set in the partitions of the native key space.
-    tickets: OnceLock<Tickets>,
-    floor: Arc<Floor>,
-    /// Held from the request for a ticket until its entries are proposed, so that no other batch raises the clock above
-    /// the ticket meanwhile.
-    stamping: tokio::sync::Mutex<()>,
+    stamper: Stamper,
 }
 
 /// The content of a leader's first entry in its term.
@@ -154,30 +147,17 @@ impl Proposals {
             queue_changed: Notify::new(),
             warned_of: Mutex::default(),
             slowest: Arc::default(),
-            tickets: OnceLock::new(),
-            floor: Arc::default(),
-            stamping: tokio::sync::Mutex::default(),
+            stamper: Stamper::default(),
         }))
     }
 
     /// Makes this group's writes take tickets as soon as the keys are split.
     pub fn set_tickets(&self, tickets: Tickets) {
-        self.0.tickets.get_or_init(|| tickets);
+        self.0.stamper.set_tickets(tickets);
     }
 
     pub(super) fn floor(&self) -> &Floor {
-        &self.0.floor
-    }
-
-    /// PART-6: takes a ticket for commands that have already arrived. It follows this node's clock.
-    async fn take_ticket(&self, tickets: &Tickets) -> Result<(Ticket, StampedBatch), ConsensusError> {
-        let term = self.leading_term().ok_or(ConsensusError::NotLeader { leader: None })?;
-        let batch = self.0.floor.stamp(tickets.take(self.0.clock.revision()).await?);
-        // DET-1: a new term has to start with its first entry.
-        if self.leading_term() != Some(term) {
-            return Err(ConsensusError::NotLeader { leader: None });
-        }
-        Ok((Ticket { revision: batch.revision, term }, batch))
+        &self.0.stamper.floor
     }
 
     /// Queues the commands received in one wake-up. Each call gets exactly one reply.
@@ -334,16 +314,14 @@ impl Proposals {
     /// # Errors
     /// See [`Proposals::write`]. After `NotReady`, another attempt gets a higher ticket.
     pub async fn execute_with_ticket(&self, command: &Command) -> Result<Outcome, ConsensusError> {
-        let (now, tickets) = (rt::now(), self.0.tickets.get().ok_or(ConsensusError::NotReady)?);
+        let now = rt::now();
         if !self.write_first_entry().await {
             return Err(ConsensusError::NotLeader { leader: None });
         }
-        let _stamping = self.0.stamping.lock().await;
-        let (ticket, _batch) = self.take_ticket(tickets).await?;
-        match self.execute_stamped(command, Some(ticket), now).await? {
+        let turn = self.0.stamper.turn_with_ticket(&self.0.raft, self.0.clock.revision()).await?;
+        match self.execute_stamped(command, turn.ticket, now).await? {
             Outcome::NeedsTicket { above } => {
-                // Leave room for the writes that precede the next attempt.
-                tickets.exceed(ticket_after(above));
+                self.0.stamper.overtake(above);
                 Err(ConsensusError::NotReady)
             }
             outcome => Ok(outcome),
@@ -414,7 +392,14 @@ impl Proposals {
             let Ok(permit) = me.in_flight.clone().acquire_many_owned(permits).await else {
                 return;
             };
-            self.propose(batch, permit).await;
+            // Between distant nodes, the next batch must not wait for this one's ticket before it requests its own.
+            // Between close ones, that wait is short and lets the batch grow.
+            if me.stamper.needs_tickets() && me.rpc.has_distant_peer() {
+                let proposals = self.clone();
+                rt::spawn(async move { proposals.propose(batch, permit).await });
+            } else {
+                self.propose(batch, permit).await;
+            }
         }
     }
 
@@ -466,11 +451,10 @@ impl Proposals {
             self.reject(batch, &ConsensusError::NotLeader { leader: None });
             return;
         }
-        let _stamping = me.stamping.lock().await;
-        let (ticket, stamped_batch) = match me.tickets.get().filter(|tickets| tickets.are_in_use()) {
-            None => (None, None),
-            Some(tickets) => match self.take_ticket(tickets).await {
-                Ok((ticket, batch)) => (Some(ticket), Some(batch)),
+        let turn = match me.stamper.needs_tickets() {
+            false => me.stamper.turn().await,
+            true => match me.stamper.turn_with_ticket(&me.raft, me.clock.revision()).await {
+                Ok(turn) => turn,
                 Err(error) => return self.reject(batch, &error),
             },
         };
@@ -487,16 +471,15 @@ impl Proposals {
         let mut elapsed_ms = self.take_elapsed_ms(now);
         let stamped = commands.into_iter().map(|command| {
             let stamp = Stamp { revision: me.clock.revision(), elapsed_ms: std::mem::take(&mut elapsed_ms) };
-            stamp.prepend_with(ticket, &command)
+            stamp.prepend_with(turn.ticket, &command)
         });
         match me.raft.propose_all(stamped).await {
             Ok(results) => {
-                let (me, count) = (me.clone(), calls.len());
+                let (me, count, stamped_batch) = (me.clone(), calls.len(), turn.end());
                 me.queue.lock().proposed += count;
                 let steps = WriteTracer::new(me.raft.clone(), me.slowest.clone());
                 rt::spawn(async move {
-                    let tickets = me.tickets.get().cloned();
-                    let results = results.map(move |proposed| retry_with_ticket(tickets.as_ref(), proposed)).boxed();
+                    let results = results.map(|proposed| me.stamper.retry_if_rejected(proposed));
                     reply_to_all(&me.replies, calls, results, steps).await;
                     drop(stamped_batch);
                     me.queue.lock().proposed -= count;
@@ -514,19 +497,10 @@ impl Proposals {
     }
 }
 
-/// Turns the outcome of a command that lacked a suitable ticket into a rejection, after which gatewayd retries it.
-fn retry_with_ticket(tickets: Option<&Tickets>, proposed: Proposed) -> Proposed {
-    let Some((tickets, above)) = tickets.zip(proposed.result.as_deref().ok().and_then(needed_ticket)) else {
-        return proposed;
-    };
-    tickets.on_partition_clock(above);
-    Proposed { result: Err(ConsensusError::NotReady), ..proposed }
-}
-
 async fn reply_to_all(
     replies: &GatewayReplies,
     calls: Vec<(Call, Instant)>,
-    mut results: BoxStream<'static, Proposed>,
+    mut results: impl Stream<Item = Proposed> + Unpin,
     mut steps: WriteTracer,
 ) {
     let mut calls = calls.into_iter();

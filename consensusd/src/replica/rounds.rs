@@ -5,7 +5,7 @@
 use crate::rpc::PeerRpc;
 use crate::rt;
 use futures::StreamExt;
-use futures::future::{BoxFuture, select};
+use futures::future::{BoxFuture, Either, select};
 use futures::stream::FuturesUnordered;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use parking_lot::Mutex;
@@ -21,6 +21,8 @@ pub(super) const OVERLAP: Duration = Duration::from_micros(500);
 const NEAR_OVERLAP: Duration = Duration::from_millis(4);
 /// The maximum number of concurrent rounds.
 pub(super) const ROUNDS_MAX: usize = 16;
+/// The number of those that start at even intervals within a round trip, once the others are in flight.
+const SPACED_ROUNDS: u32 = 8;
 
 type Round<T> = BoxFuture<'static, Result<T, ConsensusError>>;
 type Waiter<T> = Box<dyn FnOnce(Result<T, ConsensusError>) + Send>;
@@ -87,8 +89,14 @@ impl<T: Clone + Send + 'static> Rounds<T> {
     }
 
     async fn run(&self) {
-        let mut rounds = FuturesUnordered::new();
+        let (mut rounds, mut last_start, mut last_duration) = (FuturesUnordered::new(), rt::now(), Duration::ZERO);
         loop {
+            // Rounds that all start in one burst would leave none for the rest of a long round trip.
+            let spaced_start = last_start + last_duration / SPACED_ROUNDS;
+            if rounds.len() + SPACED_ROUNDS as usize >= ROUNDS_MAX && rt::now() < spaced_start {
+                select(rounds.next(), pin!(rt::sleep_until(spaced_start))).await;
+                continue;
+            }
             let waiters = {
                 let mut queue = self.0.queue.lock();
                 if queue.waiting.is_empty() && rounds.is_empty() {
@@ -99,22 +107,27 @@ impl<T: Clone + Send + 'static> Rounds<T> {
             };
             if !waiters.is_empty() {
                 rounds.push(self.serve(waiters));
+                last_start = rt::now();
             }
             let next = rt::now() + (self.0.overlap)();
             if rounds.len() == ROUNDS_MAX {
-                rounds.next().await;
+                last_duration = rounds.next().await.unwrap_or_default();
                 continue;
             }
             let more = pin!(async {
                 self.0.queued.notified().await;
                 rt::sleep_until(next).await;
             });
-            select(rounds.next(), more).await;
+            if let Either::Left((Some(duration), _)) = select(rounds.next(), more).await {
+                last_duration = duration;
+            }
         }
     }
 
-    async fn serve(&self, waiters: Vec<Waiter<T>>) {
-        let result = self.dedicated().await;
+    /// Runs a round for these callers, and returns its duration.
+    async fn serve(&self, waiters: Vec<Waiter<T>>) -> Duration {
+        let (started, result) = (rt::now(), self.dedicated().await);
         waiters.into_iter().for_each(|waiter| waiter(result.clone()));
+        rt::now().saturating_duration_since(started)
     }
 }

@@ -308,10 +308,10 @@ impl Plan {
         self.nodes + self.spares
     }
 
-    /// Returns the multiplier for all timeouts. Everything is slower on low-bandwidth links. On high-latency links,
-    /// so are the three BFT voting steps, and the up to five round trips of a write with a ticket.
+    /// Returns the multiplier for all timeouts. Everything is slower on low-bandwidth links, and the three BFT voting
+    /// steps are slow on high-latency links.
     pub fn timeout_factor(&self) -> u64 {
-        let is_far = (self.bft.is_some() || self.partitions.is_some()) && self.delay_us >= LONG_DELAY_US;
+        let is_far = self.bft.is_some() && self.delay_us >= LONG_DELAY_US;
         if self.byte_ns > 0 || is_far { 4 } else { 1 }
     }
 

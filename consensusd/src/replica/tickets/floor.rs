@@ -1,7 +1,7 @@
 //! Closes revisions in a partition without logging anything (PART-10).
 //!
-//! The leader stamps no batch below its *floor*, the highest revision that it has closed. The floor is kept only in
-//! memory, because a later leader or process requests its tickets later, and therefore gets higher ones.
+//! The leader stamps no batch below its *floor*, the highest revision that it has closed or stamped. The floor is kept
+//! only in memory, because a later leader or process requests its tickets later, and therefore gets higher ones.
 
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::world::{Failpoint, failpoint};
@@ -41,10 +41,12 @@ impl Drop for StampedBatch {
 }
 
 impl Floor {
-    /// Stamps a batch with a ticket, or with the floor if that is higher.
+    /// Stamps a batch with a ticket, or with the floor if that is higher. The stamp becomes the floor, because
+    /// concurrent requests can get their tickets in any order.
     pub(in crate::replica) fn stamp(self: &Arc<Self>, ticket: Revision) -> StampedBatch {
         let mut state = self.state.lock();
         let revision = if failpoint(Failpoint::FloorIgnored) { ticket } else { ticket.max(state.floor) };
+        state.floor = state.floor.max(revision);
         *state.in_flight.entry(revision).or_default() += 1;
         StampedBatch { revision, floor: self.clone() }
     }
@@ -83,5 +85,6 @@ mod tests {
         assert_eq!(closed.as_mut().now_or_never(), None);
         drop(second);
         assert_eq!(closed.now_or_never(), Some(()), "the late batch writes above the revision");
+        assert_eq!(floor.stamp(Revision(25)).revision, Revision(30), "the state machine would reject a lower stamp");
     }
 }

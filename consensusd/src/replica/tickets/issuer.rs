@@ -5,6 +5,7 @@
 
 use crate::replica::Replica;
 use crate::rt;
+use futures::future::join;
 use mareedb_ipc::wire::stable::command::{Command, Outcome};
 use mareedb_ipc::wire::stable::forwarded::{ConsensusError, Query, ReadRequest};
 use mareedb_ipc::wire::stable::ticket::ticket_after;
@@ -36,7 +37,8 @@ impl Replica {
         if !self.group().is_meta() {
             return Err(ConsensusError::Rejected("only the meta group issues tickets".into()));
         }
-        let (issuer, confirmed) = (&self.0.issuer, self.0.reads.confirm().await?);
+        let (confirmed, ()) = join(self.0.reads.confirm(), self.raise_ceiling_early(above)).await;
+        let (issuer, confirmed) = (&self.0.issuer, confirmed?);
         let mut state = issuer.last.lock().await;
         let (term, last) = &mut *state;
         if *term < confirmed.term {
@@ -56,6 +58,17 @@ impl Replica {
         }
         *last = ticket;
         Ok(ticket)
+    }
+
+    /// Raises a ceiling that the time has passed. Between distant nodes, this saves a round trip after the confirmation.
+    async fn raise_ceiling_early(&self, above: Revision) {
+        let (issuer, ticket) = (&self.0.issuer, ticket_after(above));
+        // The first ticket of a term has to exceed the ceiling, however high that is.
+        let has_issued = || issuer.last.try_lock().is_ok_and(|last| Some(last.0) == self.raft().leading_term());
+        if self.rpc().has_distant_peer() && ticket.0 > issuer.ceiling.load(Ordering::Relaxed) && has_issued() {
+            // The caller tries again, and reports the error.
+            let _ = self.raise_ceiling(ticket).await;
+        }
     }
 
     /// Reads the group's clock once the entry at `confirmed` is applied.

@@ -1,10 +1,11 @@
 //! Tickets, which order the revisions of all partitions in real time (ADR 55).
 //!
 //! The meta group's leader issues them (`issuer`), each node requests them for all of its partitions ([`Tickets`]), and
-//! a partition's leader stamps its batches with them (`floor`).
+//! a partition's leader stamps its batches with them (`stamper`, `floor`).
 
 pub(super) mod floor;
 pub(super) mod issuer;
+pub(super) mod stamper;
 
 use super::Replica;
 use super::rounds::Rounds;
@@ -66,12 +67,12 @@ impl Tickets {
     }
 
     /// Makes the tickets that this node requests from now on exceed a revision.
-    pub(super) fn exceed(&self, revision: Revision) {
+    fn exceed(&self, revision: Revision) {
         self.shared.above.fetch_max(revision.0, Ordering::Relaxed);
     }
 
     /// Returns whether the keys are split, so that writes need tickets.
-    pub(super) fn are_in_use(&self) -> bool {
+    fn are_in_use(&self) -> bool {
         self.shared.is_in_use.load(Ordering::Relaxed)
     }
 

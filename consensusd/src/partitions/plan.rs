@@ -315,7 +315,7 @@ impl<'a> Planner<'a> {
             let never_arrived = !report.is_voter(replica.id)
                 && !self.may_keep_voters(replica.node, ARRIVAL_MS.min(self.input.heal_after_ms));
             if replica.role == Role::Voter && (never_arrived || self.is_lost(replica.node)) {
-                self.set_role(group, replica.node, Role::Leaving);
+                self.remove_voter(group, replica.node, true);
             }
         }
         loop {
@@ -366,8 +366,14 @@ impl<'a> Planner<'a> {
             let Some(node) = worst.map(|it| it.node) else {
                 return;
             };
-            self.set_role(group, node, Role::Leaving);
+            self.remove_voter(group, node, !self.may_keep_voters(node, self.input.heal_after_ms));
         }
+    }
+
+    /// Marks a voter as leaving. If the planner has to replace it, the partition is no longer where it was pinned.
+    fn remove_voter(&mut self, group: GroupId, node: NodeId, is_replaced: bool) {
+        self.set_role(group, node, Role::Leaving);
+        self.metadata.partitions.entry(group).and_modify(|record| record.are_replicas_pinned &= !is_replaced);
     }
 
     /// Whether a partition is neither pinned, changing nor short of a healthy replica.

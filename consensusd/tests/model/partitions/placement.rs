@@ -56,3 +56,14 @@ fn part_8_voters_spread_over_unequal_zones_and_return_after_an_outage() {
         check(&model);
     }
 }
+
+#[test]
+fn only_the_partitions_that_are_healed_lose_their_pins() {
+    let mut model = Model::new(1, 5, 10, 1 << 30);
+    model.converge();
+    model.metadata.partitions.values_mut().for_each(|record| record.are_replicas_pinned = true);
+    let are_unaffected = Vec::from_iter(model.metadata.partitions.values().map(|it| it.on(NodeId(5)).is_none()));
+    model.kill(5);
+    model.converge();
+    assert_eq!(Vec::from_iter(model.metadata.partitions.values().map(|it| it.are_replicas_pinned)), are_unaffected);
+}

@@ -179,11 +179,17 @@ impl BackupService {
         }
     }
 
-    /// Abandons the restore in the partitions after the first, and returns the number of their records.
+    /// Removes the restore's pins, and abandons it in the partitions after the first. Returns their number of records.
     pub(super) async fn abandon_later_partitions(&self, deadline: Instant) -> Result<u64, ApiError> {
         // The first partition finishes last. Without a native restore, the others need not be available.
         if !self.router.replica_status(ReadConsistency::Linearizable, deadline).await?.is_restoring {
             return Ok(0);
+        }
+        // This comes first, so that a retry of an interrupted request completes it.
+        for pinned in list(&self.router)?.partitions.iter().filter(|it| it.replicas_pinned) {
+            let action = PartitionAction::Unpin { group: self.router.partition_of(&pinned.start).group };
+            let is_done = |it: &PartitionStatus| it.id == pinned.id && !it.replicas_pinned;
+            change(&self.cluster, Caller::internal(), action, remaining_ms(deadline), is_done).await?;
         }
         let mut total = 0;
         for (partition, is_restoring) in self.later_partitions(deadline).await? {

@@ -67,7 +67,7 @@ pub(crate) async fn expire_due(router: &Router, part: &PartitionRef) {
     }
     let (mut entries, entries_max) = (1, if part.group.is_etcd() { ETCD_ENTRIES_MAX } else { 1 });
     loop {
-        let op = match part.group.is_etcd().then(|| router.lease_history_bytes_max()).flatten() {
+        let op = match part.group.is_etcd().then(|| router.lease_history_bytes_max(entries)).flatten() {
             Some(history_bytes_max) => Op::Etcd(Box::new(EtcdRequest::ExpireWithin { history_bytes_max })),
             None => Op::ExpireDue,
         };

@@ -132,13 +132,7 @@ impl Router {
         if (write.idempotency.is_none() || rejected_by == Some(partition.group))
             && !write.txn.is_within(&partition.range)
         {
-            let reason = format!(
-                "the transaction was not executed because its keys are in more than one partition: {} is in \
-                 partition {}, but some other keys are not",
-                display_key(key),
-                partition.group.0
-            );
-            return Err(AttemptError::Final(ApiError::new(ErrorCode::TxnSpansPartitions, reason)));
+            return Err(AttemptError::Final(spans_partitions(write.txn, key, partition.group)));
         }
         Ok(partition)
     }
@@ -392,6 +386,23 @@ impl Router {
             Err(error) => Err(consensus_error(error)),
         }
     }
+}
+
+/// Returns the error for a write whose `key` is in `group`, and which has other keys that are not.
+fn spans_partitions(txn: &Txn, key: &[u8], group: GroupId) -> ApiError {
+    let key = display_key(key);
+    let reason = match (&txn.compare[..], &txn.success[..], &txn.failure[..]) {
+        ([], [Op::PutExpiring { on_expiry: Some(put), .. }], []) => format!(
+            "the key was not written because on_expiry must write to the same partition: {key} is in {group}, but {} \
+             is not",
+            display_key(&put.key)
+        ),
+        _ => format!(
+            "the transaction was not executed because its keys are in more than one partition: {key} is in {group}, \
+             but some other keys are not"
+        ),
+    };
+    ApiError::new(ErrorCode::TxnSpansPartitions, reason)
 }
 
 /// Returns the error for an attempt that applied nothing and must be routed again.

@@ -4,7 +4,7 @@
 //! reports that the lease is gone (LEASE-8).
 
 use super::leases::leases_of;
-use super::{PartitionRef, Router, as_read_error, lease_unknown, outdated, unexpected_response};
+use super::{PartitionRef, RETRY_DELAY, Router, as_read_error, lease_unknown, outdated, unexpected_response};
 use crate::auth::ReadConsistency;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
@@ -17,6 +17,15 @@ use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use tokio::time::Instant;
 
 type Ranges = Vec<(Bytes, Bytes)>;
+
+/// The state of the keys of leases that have ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeasedKeys {
+    /// This request has deleted them.
+    Deleted,
+    /// Another request or the leaders of the adopters may still be deleting them.
+    MayRemain,
+}
 
 impl Router {
     /// Runs one of the first partition's queries that return shared leases.
@@ -87,16 +96,16 @@ impl Router {
     }
 
     /// Completes the end of a lease if that has begun. Call this before telling a client that the lease is gone.
-    pub(crate) async fn await_end_of_lease(&self, id: u64, deadline: Instant) -> Result<(), ApiError> {
+    pub(crate) async fn await_end_of_lease(&self, id: u64, deadline: Instant) -> Result<LeasedKeys, ApiError> {
         // This node may not know of a split yet, so the number of partitions is no reason to skip the query.
         let has_level = self.view().is_some_and(|view| view.may_have_level(TICKET_LEVEL));
         if !has_level || self.is_bft() || planted("closed-lease-reported") {
-            return Ok(());
+            return Ok(LeasedKeys::MayRemain);
         }
         let query = LocalQueryKind::SharedLease { id };
         let leases = self.shared_leases(query, ReadConsistency::Linearizable, deadline).await?;
         let Some(ending) = leases.first().and_then(|lease| lease.ending.as_ref()) else {
-            return Ok(());
+            return Ok(LeasedKeys::MayRemain);
         };
         self.end_leases(&leases, ending, deadline).await.map_err(|error| {
             let error = as_read_error(error);
@@ -113,7 +122,7 @@ impl Router {
         leases: &[SharedLease],
         ending: &Ending,
         deadline: Instant,
-    ) -> Result<(), ApiError> {
+    ) -> Result<LeasedKeys, ApiError> {
         let ranges = Filter::new(leases.iter().flat_map(|lease| lease.adopters.clone()).collect(), None);
         let adopted_by = |partition: &PartitionRef, ids: &[u64]| -> Result<Vec<u64>, ApiError> {
             let overlaps = |(start, end): &(Bytes, Bytes)| partition.range.clip(start, end).is_some();
@@ -134,14 +143,40 @@ impl Router {
         // LEASE-9: if another node has ended a lease, only that node knows the revision, and it tells the adopters.
         let ended = self.for_each_partition(&first, deadline, end_first).await?;
         let Some((ids, ended_at)) = ended.first().filter(|(ids, _)| !ids.is_empty()) else {
-            return Ok(());
+            return Ok(LeasedKeys::MayRemain);
         };
         let end = |partition: PartitionRef| async move {
             self.remove_keys(&partition, adopted_by(&partition, ids)?, ending, Some(*ended_at), deadline).await
         };
         // The leases have ended. If this fails, the leaders of the adopters remove the keys.
-        let _ = self.for_each_partition(ranges.ranges(), deadline, end).await;
-        Ok(())
+        let removed = self.for_each_partition(ranges.ranges(), deadline, end).await;
+        Ok(if removed.is_ok() { LeasedKeys::Deleted } else { LeasedKeys::MayRemain })
+    }
+
+    /// Completes the end of a revoked lease, and waits until no available partition has one of its keys.
+    pub(crate) async fn complete_revocation(&self, lease: u64, deadline: Instant) -> Result<(), ApiError> {
+        if self.await_end_of_lease(lease, deadline).await? == LeasedKeys::Deleted {
+            return Ok(());
+        }
+        let await_deletion = |partition: PartitionRef| async move {
+            loop {
+                let query = LocalQueryKind::LeaseKeys { lease, limit: 1 };
+                match self.query_partition(&partition, query, ReadConsistency::Linearizable, deadline).await? {
+                    LocalQueryResponse::LeaseKeys(keys, _) if keys.is_empty() => return Ok(()),
+                    _ if Instant::now() < deadline => self.wait_to_retry(RETRY_DELAY, deadline).await,
+                    _ => {
+                        let message = format!("{} is still deleting the keys of lease {lease}", partition.group);
+                        return Err(ApiError::new(ErrorCode::NotReady, message));
+                    }
+                }
+            }
+        };
+        // The first partition has forgotten the adopters. PART-9: it may not be one of them that is unavailable.
+        let if_available = |partition: PartitionRef| async move {
+            let range = partition.range.clone();
+            self.unless_outage(&range.start, &range.end, await_deletion(partition)).await.unwrap_or(Ok(()))
+        };
+        self.for_each_partition(&[Default::default()], deadline, if_available).await.map(drop)
     }
 
     /// Removes the keys of closed leases in one partition. Returns the leases that this call ended, and its revision.
@@ -165,5 +200,29 @@ impl Router {
             more = matches!(next, Ok(Some(OpResult::Expire { more: true })));
         }
         Ok((leases, result.revision))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemons::tests::later;
+    use crate::router::tests::{TestNode, split_view};
+    use mareedb_ipc::wire::GroupId;
+    use mareedb_ipc::wire::gateway::FromConsensus;
+
+    #[tokio::test]
+    async fn a_revocation_waits_for_the_keys_that_another_node_is_deleting() {
+        let mut node = TestNode::new(Default::default());
+        node.consensus_sends(&FromConsensus::View(Box::new(split_view())));
+        let (router, mut keys) = (node.router.clone(), vec![Bytes::from("x"), Bytes::from("y")]);
+        let revocation = node.serve_queries(router.complete_revocation(7, later()), |_, query| {
+            Ok(match query.kind {
+                LocalQueryKind::SharedLease { .. } => LocalQueryResponse::SharedLeases(Vec::new()),
+                _ => LocalQueryResponse::LeaseKeys(Vec::from_iter(keys.pop_if(|_| query.group == GroupId(2))), false),
+            })
+        });
+        revocation.await.unwrap();
+        assert!(keys.is_empty(), "{keys:?}");
     }
 }

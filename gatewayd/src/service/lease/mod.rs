@@ -89,7 +89,7 @@ impl LeaseService {
         let (revision, mut result) = outcome?;
         if result == Some(OpResult::Done) {
             // The lease has keys in other partitions, which must close it first.
-            self.router.await_end_of_lease(request.lease, deadline).await.map_err(revocation_pending)?;
+            self.router.complete_revocation(request.lease, deadline).await.map_err(revocation_pending)?;
             return Ok(v1::RevokeResponse { revision });
         }
         // The lease is already revoked. If this loop fails, the leader deletes the remaining keys.

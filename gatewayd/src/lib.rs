@@ -30,12 +30,12 @@ use discovery::{Discovery, SearchContext};
 use etcd::EtcdApi;
 use futures::future::OptionFuture;
 use mareedb_config::Config;
+use mareedb_ipc::once::Sessions;
 use mareedb_ipc::{
     Cell, Channel, DaemonError, Doorbell, ExitCode, Gauge, Inheritance, Outbox, Role, Sender, StatusPageWriter, Waiter,
 };
 use peer::Peers;
 use router::Router;
-use router::session::Sessions;
 use server::middleware::Gate;
 use server::{Port, ServerContext, admin_socket, serve};
 use service::{Services, security};

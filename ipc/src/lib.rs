@@ -3,7 +3,7 @@
 //! This crate provides shared-memory rings that outlive both ends, doorbells, status pages and the mechanism by which a
 //! daemon inherits them. [`wire`] defines all messages.
 //!
-//! docs/formats/ring.md lists the invariants. The crate has no async runtime and does not interpret messages.
+//! docs/formats/ring.md lists the invariants. The crate has no async runtime.
 
 mod backlog;
 mod daemon_error;
@@ -20,6 +20,7 @@ mod mapping;
 mod memory;
 #[cfg(test)]
 mod model;
+pub mod once;
 mod outbox;
 mod protocol;
 mod receiver;

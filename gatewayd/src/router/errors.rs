@@ -3,6 +3,7 @@
 use super::AttemptError;
 use crate::text::sanitize;
 use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::once::Attempt;
 use mareedb_ipc::wire::stable::command::Outcome;
 use mareedb_ipc::wire::stable::forwarded::{ConsensusError, ReadError};
 use mareedb_ipc::wire::stable::local_query::LocalQueryError;
@@ -28,26 +29,26 @@ pub(crate) fn no_leader(view: &ClusterView, group: &GroupView) -> String {
 }
 
 pub(crate) fn consensus_error(error: ConsensusError) -> AttemptError {
-    match error {
-        ConsensusError::Uncertain => AttemptError::Uncertain,
-        ConsensusError::NotLeader { .. } => {
-            AttemptError::NotProposed(ErrorCode::NoQuorum, "the leader is changing".into())
+    let attempt = Attempt::of_error(&error);
+    let (code, message) = match error {
+        ConsensusError::Uncertain => return AttemptError::Uncertain,
+        ConsensusError::NotLeader { .. } => (ErrorCode::NoQuorum, "the leader is changing".into()),
+        ConsensusError::NoQuorum => (ErrorCode::NoQuorum, error.to_string()),
+        ConsensusError::NotReady => (ErrorCode::NotReady, error.to_string()),
+        ConsensusError::Overloaded => {
+            (ErrorCode::Overloaded, "the node is overloaded: its log or its readers cannot keep up".into())
         }
-        ConsensusError::NoQuorum => AttemptError::NotProposed(ErrorCode::NoQuorum, error.to_string()),
-        ConsensusError::NotReady => AttemptError::NotProposed(ErrorCode::NotReady, error.to_string()),
-        // The log's disk or a reader is lagging. Capacity returns shortly, so retry.
-        ConsensusError::Overloaded => AttemptError::NotProposed(
-            ErrorCode::Overloaded,
-            "the node is overloaded: its log or its readers cannot keep up".into(),
-        ),
-        ConsensusError::Rejected(reason) => AttemptError::Final(ApiError::new(ErrorCode::Unsupported, reason)),
-        ConsensusError::Forbidden(reason) => {
-            AttemptError::Final(ApiError::new(ErrorCode::Forbidden, reason).with_remedy(
-                "This attempt wrote nothing. List the guards with maree-db-cli cluster bft, and sign the write with \
+        ConsensusError::Rejected(reason) => (ErrorCode::Unsupported, reason),
+        ConsensusError::Forbidden(reason) => (ErrorCode::Forbidden, reason),
+        ConsensusError::TooLarge(reason) => (ErrorCode::ValueTooLarge, reason),
+    };
+    match code {
+        _ if attempt == Attempt::NotProposed => AttemptError::NotProposed(code, message),
+        ErrorCode::Forbidden => AttemptError::Final(ApiError::new(code, message).with_remedy(
+            "This attempt wrote nothing. List the guards with maree-db-cli cluster bft, and sign the write with \
              --sign-key FILE.",
-            ))
-        }
-        ConsensusError::TooLarge(reason) => AttemptError::Final(ApiError::new(ErrorCode::ValueTooLarge, reason)),
+        )),
+        _ => AttemptError::Final(ApiError::new(code, message)),
     }
 }
 

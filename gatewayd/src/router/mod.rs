@@ -19,7 +19,6 @@ mod read;
 mod read_closed;
 mod read_index;
 mod scan;
-pub mod session;
 mod shared_leases;
 mod staleness;
 mod tickets;
@@ -49,10 +48,10 @@ use crate::peer::{CallError, Peers};
 use crate::telemetry::metrics::Hop;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::Config;
+use mareedb_ipc::once::Sessions;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId, Revision};
 use read_index::ReadIndexes;
-use session::Sessions;
 use std::fmt::Arguments;
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,6 +80,7 @@ pub struct Router {
     calls: Arc<Calls>,
     peers: Arc<Peers>,
     sessions: Arc<Sessions>,
+    session_openings: write::SessionOpenings,
     read_indexes: Arc<ReadIndexes>,
     /// Limits the number of requests in flight.
     pub admission: Admission,
@@ -182,6 +182,7 @@ impl Router {
             pauses: peers.pauses.clone(),
             peers,
             sessions,
+            session_openings: Default::default(),
             admission: Admission::new(slots_max, target),
             revision_waits: Semaphore::new(slots_max.min(Semaphore::MAX_PERMITS)),
             leader_waits: outage::LeaderWaits::default(),

@@ -2,7 +2,6 @@
 
 use super::errors::{consensus_error, outcome_error};
 use super::outage::LeaderWait;
-use super::session::Request;
 use super::trace::Trace;
 use super::{AttemptError, Authorized, FORWARD_TIMEOUT, Leader, PartitionRef, RETRY_DELAY, Router};
 use crate::auth::{Caller, ReadConsistency, Requirement};
@@ -13,14 +12,21 @@ use crate::text::display_key;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::MESSAGE_EXTRA_BYTES;
+use mareedb_ipc::once::{Attempt, Failure, Request, WriteState};
 use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{
     ClientSignature, Command, IdempotencyKey, Op, OpResult, Outcome, SessionRef, Txn, TxnResult, encode_command,
 };
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, Step};
 use mareedb_ipc::wire::{GroupId, decode};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::pin::pin;
+use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
+
+/// For each group, the lock that a request holds while it opens the session.
+pub(super) type SessionOpenings = Mutex<BTreeMap<GroupId, Arc<tokio::sync::Mutex<()>>>>;
 
 /// A transaction and its caller.
 struct Write<'a> {
@@ -152,7 +158,7 @@ impl Router {
     }
 
     async fn write_by(&self, write: &Write<'_>, deadline: Instant) -> Result<TxnResult, ApiError> {
-        let Write { caller, by, operation, txn, .. } = *write;
+        let Write { by, operation, txn, .. } = *write;
         let (connected_at, policy_version) = (self.pauses.connection(), self.access.version());
         let needs_level = txn.needs_watch_level() || !by.is_empty();
         if needs_level {
@@ -170,127 +176,83 @@ impl Router {
             error
         })?;
         let trace = Trace::start(self, operation, &key);
-        let (mut uncertain, mut is_retry, mut rejected_by) = (false, false, None);
-        let mut request: Option<(GroupId, Request, Bytes)> = None;
+        let (mut state, mut rejected_by, mut allowed) = (WriteState::<(Request, Bytes)>::Unnumbered, None, Ok(()));
         let leader_wait = LeaderWait::new(self);
         loop {
-            // ACCESS-2: the caller's permissions may have been revoked while the write waited.
-            let allowed = match std::mem::replace(&mut is_retry, true) {
-                true => {
-                    Box::pin(async {
-                        self.allow(caller, operation, Requirement::Txn(txn), ReadConsistency::Linearizable, deadline)
-                            .await?;
-                        match self.access.version() == policy_version {
-                            true => Ok(()),
-                            false => self.allow_revoking(caller, txn, deadline).await,
-                        }
-                    })
-                    .await
-                }
-                false => Ok(()),
-            };
             let attempt = async {
                 allowed.map_err(AttemptError::Final)?;
-                // PART-4: retry in the same group until it reports an outcome, even if the key has since moved.
-                let (group, command) = match &request {
-                    Some((group, _, command)) => (*group, command.clone()),
-                    None => {
-                        let PartitionRef { group, range } = self.route(write, &key, rejected_by)?;
-                        self.open_session(group, connected_at).await?;
-                        let open = self.sessions.start_request(group);
-                        let command = encode_command(&self.command(write, open.origin, range.epoch));
-                        self.check_command(&command)?;
-                        trace.set_route(group, Some(open.origin.into()));
-                        request = Some((group, open, command.clone()));
-                        (group, command)
-                    }
-                };
-                let outcome = self.propose(Some(&trace), group, command, connected_at, deadline).await?;
-                Ok::<_, AttemptError>(outcome)
-            };
-            let result = match timeout_at(deadline, attempt).await {
-                Ok(result) => result,
-                // The deadline interrupted an attempt, which may have proposed the write.
-                Err(_) if request.is_some() => Err(AttemptError::Uncertain),
-                // Without a session nothing was proposed.
-                Err(_) => Err(AttemptError::NotProposed(
-                    ErrorCode::NoQuorum,
-                    "the gateway's session was not opened in time".into(),
-                )),
-            };
-            let failure = match result {
-                Ok(outcome) => match outcome {
-                    Outcome::Done(result) => {
-                        if let Some((group, ..)) = request.as_ref().filter(|(group, ..)| !group.is_etcd()) {
-                            self.observe_revision(result.revision);
-                            if write.partition.is_none() && self.is_partitioned() {
-                                self.metrics.partition_writes.count(*group);
-                            }
-                        }
-                        return Ok(result);
-                    }
-                    // This attempt applied nothing, but the outcome of any earlier attempt was lost with the session
-                    // (ONCE-1).
-                    Outcome::SessionUnknown => {
-                        if let Some((of, lost, _)) = request.take() {
-                            self.sessions.on_unknown(of, lost.origin.session);
-                        }
-                        if uncertain {
-                            return Err(ApiError::new(
-                                ErrorCode::OutcomeUnknown,
-                                "the gateway's session expired before the outcome was known",
-                            ));
-                        }
-                        rerouted("the gateway's session had expired")
-                    }
-                    // No attempt with this sequence number has been or will be applied, so reroute the write with a new
-                    // number.
-                    Outcome::WrongEpoch { .. } => {
-                        (rejected_by, uncertain) = (request.take().map(|(group, ..)| group), false);
-                        rerouted("the key's partition accepts no writes until its split is complete")
-                    }
-                    // All members support the format level, and the group will log it shortly.
-                    Outcome::Unsupported if needs_level => {
-                        request = None;
-                        rerouted("the partition has not enabled the required format level yet")
-                    }
-                    other => return Err(outcome_error(other)),
-                },
-                // This rejection does not rule out that an earlier attempt takes effect (ONCE-1).
-                Err(AttemptError::Final(error)) if uncertain && !planted("uncertainty-forgotten") => {
-                    return Err(ApiError::new(
-                        ErrorCode::OutcomeUnknown,
-                        format!(
-                            "an attempt received no response, so the write may or may not take effect; a retry was \
-                             rejected: {}",
-                            error.message
-                        ),
-                    ));
+                if state.request().is_none() {
+                    let PartitionRef { group, range } = self.route(write, &key, rejected_by)?;
+                    self.open_session(group, connected_at).await?;
+                    let request = self.sessions.start_request(group);
+                    let command = encode_command(&self.command(write, request.origin, range.epoch));
+                    self.check_command(&command)?;
+                    trace.set_route(group, Some(request.origin.into()));
+                    state.number((request, command));
                 }
-                Err(AttemptError::Final(error)) => return Err(error),
-                Err(AttemptError::Uncertain) => {
-                    uncertain = true;
-                    request.take_if(|_| planted("retry-renumbered"));
-                    AttemptError::Uncertain
-                }
-                Err(not_proposed) => match self.route(write, &key, None) {
-                    // A write that may have been proposed keeps waiting for its outcome.
-                    Ok(partition) if !uncertain => leader_wait.limit(partition.group, not_proposed),
-                    _ => not_proposed,
-                },
+                let (request, command) = state.request().expect("the write has been numbered");
+                let outcome =
+                    self.propose(Some(&trace), request.group, command.clone(), connected_at, deadline).await?;
+                Ok::<_, AttemptError>((request.group, request.origin.session, outcome))
             };
-            if Instant::now() >= deadline || matches!(failure, AttemptError::Final(_)) {
-                return Err(if uncertain {
-                    ApiError::new(
-                        ErrorCode::OutcomeUnknown,
-                        "no response within timeout_ms; the write may or may not take effect",
-                    )
-                } else {
-                    failure.into_api_error()
-                });
-            }
+            let result = timeout_at(deadline, attempt).await;
+            let (attempt, error) = match result.unwrap_or_else(|_| Err(interrupted(&state))) {
+                Ok((group, _, Outcome::Done(result))) => {
+                    self.on_written(write, group, &result);
+                    return Ok(result);
+                }
+                Ok((group, session, outcome)) => {
+                    let attempt = Attempt::of_outcome(&outcome, needs_level).ok_or_else(|| outcome_error(outcome))?;
+                    let reason = match attempt {
+                        Attempt::SessionUnknown => {
+                            self.sessions.on_unknown(group, session);
+                            "the gateway's session had expired"
+                        }
+                        Attempt::WrongPartition => {
+                            rejected_by = Some(group);
+                            "the key's partition accepts no writes until its split is complete"
+                        }
+                        _ => "the partition has not enabled the required format level yet",
+                    };
+                    (attempt, AttemptError::NotProposed(ErrorCode::NotReady, reason.into()))
+                }
+                // A write that may have been proposed keeps waiting for its outcome.
+                Err(error) => classify(match self.route(write, &key, None) {
+                    Ok(partition) if state.failure() == Failure::NotApplied => {
+                        leader_wait.limit(partition.group, error)
+                    }
+                    _ => error,
+                }),
+            };
+            state = match state.after(attempt) {
+                Ok(next) if Instant::now() < deadline => next,
+                Ok(next) => return Err(final_error(next.failure(), attempt, error)),
+                Err(failure) => return Err(final_error(failure, attempt, error)),
+            };
             trace.on_wait();
             self.wait_to_retry(RETRY_DELAY, deadline).await;
+            // Boxed, because most writes need no retry.
+            allowed = Box::pin(self.allow_retry(write, policy_version, deadline)).await;
+        }
+    }
+
+    /// ACCESS-2: the caller's permissions may have been revoked while the write waited.
+    async fn allow_retry(&self, write: &Write<'_>, policy_version: u64, deadline: Instant) -> Result<(), ApiError> {
+        let Write { caller, operation, txn, .. } = *write;
+        self.allow(caller, operation, Requirement::Txn(txn), ReadConsistency::Linearizable, deadline).await?;
+        match self.access.version() == policy_version {
+            true => Ok(()),
+            false => self.allow_revoking(caller, txn, deadline).await,
+        }
+    }
+
+    fn on_written(&self, write: &Write<'_>, group: GroupId, result: &TxnResult) {
+        if group.is_etcd() {
+            return;
+        }
+        self.observe_revision(result.revision);
+        if write.partition.is_none() && self.is_partitioned() {
+            self.metrics.partition_writes.count(group);
         }
     }
 
@@ -303,7 +265,8 @@ impl Router {
         if self.sessions.session_to_open(group).is_none() {
             return Ok(());
         }
-        let _guard = self.sessions.opening(group).lock_owned().await;
+        let opening = self.session_openings.lock().entry(group).or_default().clone();
+        let _guard = opening.lock().await;
         let Some(session) = self.sessions.session_to_open(group) else {
             return Ok(());
         };
@@ -405,9 +368,36 @@ fn spans_partitions(txn: &Txn, key: &[u8], group: GroupId) -> ApiError {
     ApiError::new(ErrorCode::TxnSpansPartitions, reason)
 }
 
-/// Returns the error for an attempt that applied nothing and must be routed again.
-fn rerouted(reason: &str) -> AttemptError {
-    AttemptError::NotProposed(ErrorCode::NotReady, reason.into())
+/// Returns the error for an attempt that the deadline has interrupted.
+fn interrupted<R>(state: &WriteState<R>) -> AttemptError {
+    match state.request() {
+        Some(_) => AttemptError::Uncertain,
+        None => AttemptError::NotProposed(ErrorCode::NoQuorum, "the gateway's session was not opened in time".into()),
+    }
+}
+
+fn classify(error: AttemptError) -> (Attempt, AttemptError) {
+    let attempt = match error {
+        AttemptError::NotProposed(..) | AttemptError::NotApplied { .. } => Attempt::NotProposed,
+        AttemptError::Uncertain => Attempt::Unanswered,
+        AttemptError::Final(_) => Attempt::Rejected,
+    };
+    (attempt, error)
+}
+
+/// Returns the client's error for a write whose last attempt ended with `error`.
+fn final_error(failure: Failure, attempt: Attempt, error: AttemptError) -> ApiError {
+    let error = error.into_api_error();
+    let message = match attempt {
+        _ if failure == Failure::NotApplied => return error,
+        Attempt::SessionUnknown => "the gateway's session expired before the outcome was known".to_owned(),
+        Attempt::Rejected => format!(
+            "an attempt received no response, so the write may or may not take effect; a retry was rejected: {}",
+            error.message
+        ),
+        _ => "no response within timeout_ms; the write may or may not take effect".to_owned(),
+    };
+    ApiError::new(ErrorCode::OutcomeUnknown, message)
 }
 
 fn first_key(txn: &Txn) -> Bytes {

@@ -440,9 +440,9 @@ fn keep_alive(stream: &TcpStream) -> nix::Result<()> {
 mod tests {
     use super::*;
     use crate::daemons::tests::gateway;
-    use crate::router::session::Sessions;
     use axum::routing::post;
     use mareedb_config::Config;
+    use mareedb_ipc::once::Sessions;
     use mareedb_ipc::testing::NodeInProcess;
     use std::net::SocketAddr;
     use tokio::io::AsyncWriteExt;

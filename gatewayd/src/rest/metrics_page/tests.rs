@@ -1,9 +1,9 @@
 use super::*;
 use crate::daemons::Calls;
 use crate::peer::Peers;
-use crate::router::session::Sessions;
 use crate::service::Services;
 use mareedb_config::Config;
+use mareedb_ipc::once::Sessions;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::stable::hello::NodeIdentity;
 use mareedb_ipc::wire::stable::log::KeyRange;

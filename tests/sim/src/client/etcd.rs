@@ -127,14 +127,14 @@ impl Writer {
     /// Proposes an operation until it has an outcome. Returns the revision and the result.
     async fn send(&mut self, op: Op) -> Result<(u64, OpResult), Violation> {
         let client = &mut self.client;
-        let origin = client.session.begin();
+        let request = client.session.start_request();
+        let origin = request.origin;
         let command = encode_command(&Command::Write { origin, epoch: EPOCH, idempotency: None, txn: op.into() });
         loop {
             Timer::after(Duration::from_nanos(client.rng.around(PAUSE_NS))).await;
             if client.open_session().await
                 && let Ok(outcome) = client.propose(command.clone()).await
             {
-                client.session.settle(origin);
                 return match outcome {
                     Outcome::Done(mut done) if done.results.len() == 1 => Ok((done.revision.0, done.results.remove(0))),
                     other => Err(unexpected("ANSWER", "one result", other)),

@@ -86,7 +86,7 @@ pub struct Clients {
 impl Clients {
     fn session(&self, session_key: SessionKey) -> Rc<Session> {
         let mut sessions = self.sessions.borrow_mut();
-        sessions.entry(session_key).or_insert_with(|| Session::new(session_key.1)).clone()
+        sessions.entry(session_key).or_insert_with(|| Session::new(session_key.1, session_key.2)).clone()
     }
 
     /// Allocates a number for a temporary client, which writes at most two values.

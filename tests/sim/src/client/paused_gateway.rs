@@ -22,7 +22,7 @@ impl Client {
         self.route(format!("k{key_index}").as_bytes());
         // Use a separate session. In a shared one, the next request would tell the group that this request was
         // abandoned.
-        let own = Session::new(self.pin());
+        let own = Session::new(self.pin(), self.routes.group);
         let shared = std::mem::replace(&mut self.session, own);
         if self.open_session().await {
             self.write_after_pause(key_index).await;
@@ -33,7 +33,7 @@ impl Client {
     async fn write_after_pause(&mut self, key_index: usize) {
         let call = Call::Put { key: format!("k{key_index}"), value: self.value() };
         let command = encode_command(&Command::Write {
-            origin: self.session.begin(),
+            origin: self.session.start_request().origin,
             epoch: EPOCH,
             idempotency: None,
             txn: txn_of(&call),

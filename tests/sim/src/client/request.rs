@@ -1,9 +1,10 @@
-//! Client requests, following gatewayd's rules for retries and unknown outcomes.
+//! Client requests. Writes use gatewayd's own logic for sessions, retries and unknown outcomes.
 
 use super::{Client, EPOCH, trusted_node};
 use crate::gateway;
 use bytes::Bytes;
 use futures::future::{Either, select};
+use mareedb_ipc::once::{Attempt, Failure, WriteState};
 use mareedb_ipc::wire::gateway::{Deadline, FromConsensus, ToConsensus};
 use mareedb_ipc::wire::stable::command::{Command, IdempotencyKey, Item, Outcome, Txn, TxnResult, encode_command};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
@@ -56,37 +57,13 @@ pub(super) enum Reply {
     Unsent,
 }
 
-/// Tracks the attempts to propose a command that produced no outcome.
-#[derive(Default)]
-struct Attempts {
-    /// Whether any attempt may have reached a log.
-    uncertain: bool,
-    rejection: String,
-}
-
-impl Attempts {
-    fn rejected(&mut self, error: &ConsensusError) {
-        self.uncertain |= !is_certain(error);
-        self.rejection = error.to_string();
+impl WriteResult {
+    fn failed(failure: Failure, reason: String) -> WriteResult {
+        match failure {
+            Failure::NotApplied => WriteResult::Rejected(reason),
+            Failure::OutcomeUnknown => WriteResult::Unknown(reason),
+        }
     }
-
-    fn lost(&mut self) {
-        self.uncertain = true;
-    }
-
-    fn unsent(&mut self) {
-        self.rejection = "gatewayd is not running".into();
-    }
-
-    fn into_result(self) -> WriteResult {
-        if self.uncertain { WriteResult::Unknown("timed out".into()) } else { WriteResult::Rejected(self.rejection) }
-    }
-}
-
-/// Returns whether the error guarantees that the command is not in any log and never will be. gatewayd uses the same
-/// rule (see docs/errors.md).
-fn is_certain(error: &ConsensusError) -> bool {
-    !matches!(error, ConsensusError::Uncertain)
 }
 
 impl Client {
@@ -140,20 +117,12 @@ impl Client {
             return WriteResult::Rejected("failed to open a session".into());
         }
         let session = self.session.clone();
-        let origin = session.begin();
-        let command = encode_command(&Command::Write { origin, epoch, idempotency: key.cloned(), txn });
-        let outcome = self.propose(command).await;
-        session.settle(origin);
-        match outcome {
+        let request = || {
+            let (request, idempotency) = (session.start_request(), key.cloned());
+            (encode_command(&Command::Write { origin: request.origin, epoch, idempotency, txn: txn.clone() }), request)
+        };
+        match self.retry(request).await {
             Ok(Outcome::Done(result)) => WriteResult::Done(result),
-            Ok(Outcome::WrongEpoch { .. }) => WriteResult::Rejected(WRONG_EPOCH.into()),
-            Ok(Outcome::SessionUnknown) => {
-                // A run is too short for an idle session to expire.
-                session.replace_unknown(origin.session);
-                let message = format!("client{}: the group has lost the client's session", self.number);
-                self.cluster.report_violation("ONCE-1", message);
-                WriteResult::Unknown("unknown session".into())
-            }
             Ok(other) => {
                 let message = format!("client{} got an unexpected outcome: {other:?}", self.number);
                 self.cluster.report_violation("ANSWER", message);
@@ -179,46 +148,67 @@ impl Client {
         });
         let open = matches!(self.propose(command).await, Ok(Outcome::SessionOpen));
         if open {
-            session.mark_open(id);
+            session.all.on_opened(session.group, id);
         }
         open
     }
 
-    /// Proposes a command until it has an outcome or the client gives up. In the latter case, the command counts as
-    /// rejected only if every attempt was rejected.
+    /// Proposes a command whose sequence number, if it has one, belongs to the caller.
     pub(super) async fn propose(&mut self, command: Bytes) -> Result<Outcome, WriteResult> {
-        let deadline = self.deadline();
-        let mut attempts = Attempts::default();
+        self.retry(|| (command.clone(), ())).await
+    }
+
+    /// Proposes a command until it has an outcome or the client gives up. `request` numbers and encodes it.
+    async fn retry<R>(&mut self, request: impl Fn() -> (Bytes, R)) -> Result<Outcome, WriteResult> {
+        let (mut state, deadline) = (WriteState::Unnumbered, self.deadline());
         loop {
-            let now_us = self.cluster.world.up_us_of(self.leader);
-            let group = self.routes.group;
-            let propose = |call| ToConsensus::Propose {
-                call,
-                group,
-                command: command.clone(),
-                deadline: Deadline::after(now_us, PROPOSAL_TTL),
+            let Some((command, _)): Option<&(Bytes, R)> = state.request() else {
+                state.number(request());
+                continue;
             };
-            match self.call(propose).await {
-                Reply::Received(FromConsensus::Proposed { result: Ok(bytes), .. }) => {
-                    return decode::<Outcome>(&bytes).map_err(|error| WriteResult::Unknown(error.to_string()));
-                }
-                Reply::Received(FromConsensus::Proposed { result: Err(error), .. }) => {
-                    attempts.rejected(&error);
-                    self.follow_error(&error);
-                }
-                Reply::Unsent => {
-                    attempts.unsent();
-                    self.try_another_node();
-                }
-                Reply::Received(_) | Reply::Lost => {
-                    attempts.lost();
-                    self.try_another_node();
-                }
-            }
-            if self.cluster.world.now_ns() > deadline || self.is_pinned && !attempts.uncertain {
-                return Err(attempts.into_result());
+            let (attempt, reason) = match self.attempt(command.clone()).await {
+                Ok(outcome) => match Attempt::of_outcome(&outcome, false) {
+                    None => return Ok(outcome),
+                    Some(Attempt::WrongPartition) => (Attempt::WrongPartition, WRONG_EPOCH.into()),
+                    // A run is too short for an idle session to expire.
+                    Some(attempt) => {
+                        let message = format!("client{}: the group has lost the client's session", self.number);
+                        self.cluster.report_violation("ONCE-1", message.clone());
+                        (attempt, message)
+                    }
+                },
+                Err(failed) => failed,
+            };
+            state = state.after(attempt).map_err(|failure| WriteResult::failed(failure, reason.clone()))?;
+            // The caller chooses another partition or node, each of which has its own session.
+            let moves = attempt == Attempt::WrongPartition || self.is_pinned;
+            if self.cluster.world.now_ns() > deadline || moves && state.failure() == Failure::NotApplied {
+                return Err(WriteResult::failed(state.failure(), reason));
             }
             self.pause().await;
+        }
+    }
+
+    /// Sends a command once, and chooses the node for the next attempt if it gets no outcome.
+    async fn attempt(&mut self, command: Bytes) -> Result<Outcome, (Attempt, String)> {
+        let (group, now_us) = (self.routes.group, self.cluster.world.up_us_of(self.leader));
+        let deadline = Deadline::after(now_us, PROPOSAL_TTL);
+        match self.call(|call| ToConsensus::Propose { call, group, command, deadline }).await {
+            Reply::Received(FromConsensus::Proposed { result: Ok(bytes), .. }) => {
+                decode(&bytes).map_err(|error| (Attempt::Unanswered, error.to_string()))
+            }
+            Reply::Received(FromConsensus::Proposed { result: Err(error), .. }) => {
+                self.follow_error(&error);
+                Err((Attempt::of_error(&error), error.to_string()))
+            }
+            Reply::Unsent => {
+                self.try_another_node();
+                Err((Attempt::NotProposed, "gatewayd is not running".into()))
+            }
+            Reply::Received(_) | Reply::Lost => {
+                self.try_another_node();
+                Err((Attempt::Unanswered, "timed out".into()))
+            }
         }
     }
 
@@ -394,30 +384,5 @@ impl Client {
     pub(super) async fn pause(&mut self) {
         let pause = self.rng.around(20_000_000) + 1_000_000;
         Timer::after(Duration::from_nanos(pause)).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn after(steps: &[&dyn Fn(&mut Attempts)]) -> bool {
-        let mut attempts = Attempts::default();
-        for attempt in steps {
-            attempt(&mut attempts);
-        }
-        matches!(attempts.into_result(), WriteResult::Rejected(_))
-    }
-
-    #[test]
-    fn a_command_counts_as_rejected_only_if_no_attempt_may_be_in_a_log() {
-        let elsewhere: &dyn Fn(&mut Attempts) =
-            &|attempts| attempts.rejected(&ConsensusError::NotLeader { leader: None });
-        let unsent: &dyn Fn(&mut Attempts) = &Attempts::unsent;
-        let lost: &dyn Fn(&mut Attempts) = &Attempts::lost;
-        let uncertain: &dyn Fn(&mut Attempts) = &|attempts| attempts.rejected(&ConsensusError::Uncertain);
-        assert!(after(&[elsewhere, unsent, elsewhere]));
-        assert!(!after(&[elsewhere, lost, elsewhere]));
-        assert!(!after(&[uncertain, elsewhere, unsent]));
     }
 }

@@ -2,10 +2,10 @@
 
 use crate::daemons::tests::gateway;
 use crate::router::Router;
-use crate::router::session::Sessions;
 use crate::service::Services;
 use bytes::Bytes;
 use mareedb_config::Config;
+use mareedb_ipc::once::Sessions;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::stable::command::ETCD_LEVEL;

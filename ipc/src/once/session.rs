@@ -1,10 +1,10 @@
-//! This gateway's sessions, which ensure that each command takes effect only once (ONCE-1).
+//! A gateway's sessions, which ensure that each command takes effect only once (ONCE-1).
 //!
 //! The gateway has one session per group. A session that its group no longer knows is replaced and never reopened. The
 //! group has discarded its outcomes too, so a retried command would take effect twice.
 
-use mareedb_ipc::wire::stable::command::SessionRef;
-use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
+use crate::wire::stable::command::SessionRef;
+use crate::wire::{GroupId, NodeId, RandomId};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,7 +22,6 @@ pub struct Sessions {
     last_pause: AtomicU64,
     /// In BFT mode, this node's id, which prefixes the session ids (BFT-10).
     owner: OnceLock<NodeId>,
-    opening: Mutex<BTreeMap<GroupId, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 struct Session {
@@ -47,12 +46,7 @@ impl Session {
 impl Sessions {
     /// Creates an instance with no open sessions.
     pub fn new() -> Arc<Sessions> {
-        Arc::new(Sessions {
-            groups: Mutex::default(),
-            last_pause: AtomicU64::new(0),
-            owner: OnceLock::new(),
-            opening: Mutex::default(),
-        })
+        Arc::new(Sessions { groups: Mutex::default(), last_pause: AtomicU64::new(0), owner: OnceLock::new() })
     }
 
     /// Sets the node that owns the sessions. Call this before the first session is created.
@@ -66,11 +60,6 @@ impl Sessions {
         if self.last_pause.swap(last_pause, Ordering::Relaxed) != last_pause {
             self.groups.lock().clear();
         }
-    }
-
-    /// Returns the lock to hold while opening a group's session. Other requests for the group wait on it.
-    pub(crate) fn opening(&self, group: GroupId) -> Arc<tokio::sync::Mutex<()>> {
-        self.opening.lock().entry(group).or_default().clone()
     }
 
     /// Returns the id of a group's session if it still has to be opened.
@@ -117,7 +106,8 @@ impl Sessions {
 /// An open request. After it is dropped, the group rejects late duplicates.
 pub struct Request {
     sessions: Arc<Sessions>,
-    group: GroupId,
+    /// The group that the request is for.
+    pub group: GroupId,
     /// The session reference for the command.
     pub origin: SessionRef,
 }
@@ -135,7 +125,7 @@ impl Drop for Request {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mareedb_ipc::wire::FIRST_DATA_GROUP;
+    use crate::wire::FIRST_DATA_GROUP;
 
     #[test]
     fn the_low_water_mark_stays_below_every_open_request() {

@@ -9,7 +9,6 @@ pub mod daemons;
 mod diagnostics;
 pub mod discovery;
 pub mod etcd;
-mod failpoint;
 pub mod grpc;
 pub mod limits;
 pub mod peer;

@@ -9,7 +9,6 @@ mod backlog;
 mod daemon_error;
 mod doorbell;
 mod exit;
-mod failpoint;
 pub mod file_broker;
 mod histogram;
 #[cfg(test)]
@@ -38,7 +37,6 @@ pub use backlog::Backlog;
 pub use daemon_error::DaemonError;
 pub use doorbell::Doorbell;
 pub use exit::ExitCode;
-pub use failpoint::planted;
 pub use histogram::{BOUNDS_US, Histogram, HistogramSnapshot};
 pub use inherit::{ENV, InheritError, Inheritance, Listeners};
 pub use memory::{ExtraFds, InheritPlan, NodeMemory};

@@ -7,11 +7,11 @@
 
 use crate::exit::ExitReason;
 use crate::log::Log;
-use crate::log::failpoint::{Failpoint, failpoint};
 use crate::log::index::Index;
 use crate::state::Store;
 use mareedb_ipc::ExitCode;
 use mareedb_ipc::wire::GroupId;
+use mareedb_planted::planted;
 use std::path::Path;
 
 /// Remedy for an incomplete data directory. It does not suggest emptying the directory, because the cluster rejects a
@@ -45,8 +45,8 @@ pub fn check(store: &Store, log: &Index, log_dir: &Path) -> Result<(), ExitReaso
         if let Some(applied) = persisted
             && log.is_missing(*group, applied)
             && !store.is_received_snapshot(*group)?
-            && !failpoint(Failpoint::Ahead)
         {
+            planted!(LostTailAccepted => continue);
             let last = state.last.map_or("nothing".to_owned(), |last| last.to_string());
             let message = format!(
                 "the end of the log is missing: {group} has applied entry {applied}, which was acknowledged, but \

@@ -5,7 +5,7 @@
 
 use crate::bft_types::messages::Message;
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Maximum number of buffered messages per sender.
@@ -23,9 +23,7 @@ impl FutureMessages {
             return;
         }
         queue.push_back(message);
-        if failpoint(Failpoint::FloodKept) {
-            return;
-        }
+        planted!(FloodKept => return);
         let is_proposal = |message: &Message| matches!(message, Message::Proposal(..));
         if queue.iter().filter(|it| is_proposal(it)).count() > PROPOSALS_MAX
             && let Some(oldest) = queue.iter().position(is_proposal)

@@ -12,9 +12,9 @@ use crate::bft_types::keys::{Keys, Purpose, Signature};
 use crate::members::{InitialCluster, Metadata, incarnation_of};
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::{NodeId, encode};
+use mareedb_planted::planted;
 use mareedb_trust::hash::sha256;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -92,7 +92,8 @@ impl GenesisBuilder {
 
     /// Returns whether `signatures` has a signature for every member.
     pub fn is_complete(&self, signatures: &BTreeMap<NodeId, Signature>) -> bool {
-        signatures.len() >= self.formed.members.len() / if planted("genesis-by-majority") { 2 } else { 1 }
+        planted!(GenesisByMajority => return signatures.len() >= self.formed.members.len() / 2);
+        signatures.len() >= self.formed.members.len()
     }
 
     /// Returns the genesis once all members have signed it.

@@ -7,7 +7,7 @@
 
 use crate::bft_types::config::ClusterConfig;
 use mareedb_ipc::wire::{NodeId, RandomId};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use std::collections::BTreeSet;
 
 pub(super) struct LastVoteCheck {
@@ -24,12 +24,9 @@ pub(super) struct LastVoteCheck {
 impl LastVoteCheck {
     pub(super) fn new(me: NodeId, abstains_until: u64) -> LastVoteCheck {
         let query_id = u64::try_from(RandomId::generate().0 >> 64).expect("the value fits in 64 bits");
-        LastVoteCheck {
-            query_id,
-            responded: BTreeSet::from([me]),
-            is_complete: failpoint(Failpoint::NotAsked),
-            abstains_until,
-        }
+        let check = LastVoteCheck { query_id, responded: BTreeSet::from([me]), is_complete: false, abstains_until };
+        planted!(NotAsked => return LastVoteCheck { is_complete: true, ..check });
+        check
     }
 
     pub(super) fn is_complete(&self) -> bool {
@@ -39,7 +36,8 @@ impl LastVoteCheck {
     /// Returns the query id if `node` has not responded yet. Nodes are queried even after a quorum has responded,
     /// because any response may prevent a double vote.
     pub(super) fn query_for(&self, node: NodeId) -> Option<u64> {
-        (!self.responded.contains(&node) && !failpoint(Failpoint::NotAsked)).then_some(self.query_id)
+        planted!(NotAsked => return None);
+        (!self.responded.contains(&node)).then_some(self.query_id)
     }
 
     /// Records a response. Returns `false` if it belongs to another query or is a duplicate.

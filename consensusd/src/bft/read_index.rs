@@ -10,7 +10,7 @@ use crate::bft_types::config::ClusterConfig;
 use crate::bft_types::tip::Tip;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::{NodeId, RandomId};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use std::collections::BTreeMap;
 
 /// Interval at which a query is resent.
@@ -77,7 +77,8 @@ impl Reads {
             // that block, the new set counts.
             let reached =
                 query.heights.iter().filter(|(node, height)| config.is_validator(**node) && **height <= tip.height);
-            let needed = if failpoint(Failpoint::ReadsAskFew) { config.tolerance() + 1 } else { config.quorum() };
+            let needed = config.quorum();
+            planted!(ReadsAskFew => let needed = config.tolerance() + 1);
             let result = match tip.last().filter(|_| reached.count() >= needed) {
                 Some(last) => Ok(last.index),
                 None if now > query.requested_at + TIMEOUT_MS => Err(ConsensusError::NoQuorum),

@@ -5,8 +5,8 @@ use super::core::Signer;
 use crate::bft_types::keys::Keys;
 use crate::bft_types::tip::Tip;
 use crate::bft_types::vote::{Evidence, SignedVote, Slot, Step, Vote};
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::NodeId;
+use mareedb_planted::planted;
 use mareedb_trust::hash::Hash;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -149,7 +149,8 @@ impl Signer for VoteSigner<'_> {
     fn is_signed(&mut self, signed: &SignedVote) -> bool {
         if signed.slot().validator == self.me && !self.history.contains(&signed.vote) {
             let is_signed = signed.is_signed(self.keys);
-            self.has_foreign_vote |= is_signed && !planted("clone-ignored");
+            planted!(CloneIgnored if is_signed => return false);
+            self.has_foreign_vote |= is_signed;
             self.has_forgery |= !is_signed;
             return false;
         }

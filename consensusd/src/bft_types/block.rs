@@ -5,8 +5,8 @@ use super::keys::{Keys, Purpose, Signature};
 use super::optional_field::extended_format;
 use super::vote::{Evidence, Signatures};
 use bytes::Bytes;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::{NodeId, encode};
+use mareedb_planted::planted;
 use mareedb_trust::hash::{Hash, sha256};
 use serde::{Deserialize, Serialize};
 
@@ -192,8 +192,8 @@ impl Block {
     /// Returns whether the bodies match the hashes in the header. A mismatch does not make the block invalid, because
     /// the node that relayed it may have altered the bodies. `is_known` returns whether a bundle was already checked.
     pub fn is_complete(&self, is_known: impl Fn(&SignedBundleHead, &Body) -> bool) -> bool {
-        let mut bundles = self.bundles().filter(|_| !planted("bodies-unchecked"));
+        planted!(BodiesUnchecked => return self.header.bundles.len() == self.bodies.len());
         self.header.bundles.len() == self.bodies.len()
-            && bundles.all(|(signed, body)| is_known(signed, body) || body.hash() == signed.head.body)
+            && self.bundles().all(|(signed, body)| is_known(signed, body) || body.hash() == signed.head.body)
     }
 }

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use ed25519_dalek::VerifyingKey;
 use mareedb_config::Config;
 use mareedb_config::bounds::{BFT_VALIDATORS_MAX, BFT_VALIDATORS_MIN};
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{LEVEL, Rules, WATCH_LEVEL};
 use mareedb_ipc::wire::{NodeId, encode};
+use mareedb_planted::planted;
 use mareedb_trust::hash::{Hash, sha256};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -144,7 +144,8 @@ pub enum Change {
 /// Parses a public key. Returns `None` if it is not a curve point, or is a weak key whose signatures can be forged
 /// (BFT-13).
 pub(crate) fn strong_key(bytes: &[u8]) -> Option<VerifyingKey> {
-    VerifyingKey::try_from(bytes).ok().filter(|key| !key.is_weak() || planted("weak-key"))
+    planted!(WeakKey => return VerifyingKey::try_from(bytes).ok());
+    VerifyingKey::try_from(bytes).ok().filter(|key| !key.is_weak())
 }
 
 impl ClusterConfig {

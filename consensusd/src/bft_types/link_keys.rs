@@ -5,8 +5,8 @@
 //! nothing to a third node, so relayed messages are also signed.
 
 use super::keys::Keys;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::NodeId;
+use mareedb_planted::planted;
 use mareedb_trust::hash::{Hash, sha256};
 use ring::hmac;
 use std::collections::BTreeMap;
@@ -47,6 +47,7 @@ impl LinkKeys {
     /// BFT-18: returns whether `mac` proves that `from` sent the frame.
     pub fn is_from(&self, from: NodeId, frame: &[u8], mac: &Hash) -> bool {
         let key = self.shared.get(&from);
-        key.is_some_and(|key| hmac::verify(key, &mac_input(from, &sha256(&[frame])), mac).is_ok() || planted("any-mac"))
+        planted!(AnyMac => return key.is_some());
+        key.is_some_and(|key| hmac::verify(key, &mac_input(from, &sha256(&[frame])), mac).is_ok())
     }
 }

@@ -3,7 +3,7 @@
 use super::config::ClusterConfig;
 use super::keys::{Keys, Purpose, Signature};
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use mareedb_trust::hash::Hash;
 use serde::{Deserialize, Serialize};
 
@@ -108,7 +108,9 @@ impl Certificate {
             let vote = Vote { slot, block: Some(block), valid_round: None };
             is_signed(&SignedVote { vote, signature })
         };
-        self.precommits.are_quorum(config, is_valid) || failpoint(Failpoint::CertificateBelieved)
+        let is_certified = self.precommits.are_quorum(config, is_valid);
+        planted!(CertificateBelieved => return true);
+        is_certified
     }
 }
 

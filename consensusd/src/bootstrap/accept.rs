@@ -8,9 +8,9 @@
 use super::{ACCEPTED, Action, Bootstrap, IDENTITY, Message, Pending, REJECTED};
 use crate::members::{InitialCluster, Member, NodeInfo};
 use bytes::Bytes;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::{RandomId, encode};
+use mareedb_planted::planted;
 
 /// Maximum number of remembered rejections. A limit is needed because any node can send proposals.
 const REJECTED_MAX: usize = 256;
@@ -25,10 +25,9 @@ impl Bootstrap {
     /// Whether this node is free to accept a cluster.
     pub fn may_accept(&self) -> bool {
         let is_writing = |name: &str| self.pending.contains_key(name);
-        (self.viable_cluster().is_none() || planted("second-cluster-accepted"))
-            && self.identity.formed.is_none()
-            && !is_writing(ACCEPTED)
-            && !is_writing(IDENTITY)
+        let is_free = self.viable_cluster().is_none();
+        planted!(SecondClusterAccepted => let is_free = true);
+        is_free && self.identity.formed.is_none() && !is_writing(ACCEPTED) && !is_writing(IDENTITY)
     }
 
     /// Accepts a proposal. Returns the action that saves the acceptance, which must be durable before `respond_to` gets

@@ -5,10 +5,10 @@ use crate::members::{InitialCluster, NodeInfo};
 use bytes::Bytes;
 use mareedb_config::Cluster;
 use mareedb_config::bounds::BFT_VALIDATORS_MIN;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::stable::log::NodeRecord;
+use mareedb_planted::planted;
 
 /// Name of the mode record, which holds the byte 1 in BFT mode.
 pub const BFT_MODE: &str = "bft-mode";
@@ -93,7 +93,8 @@ impl Bootstrap {
             .filter(|member| member.incarnation != self.me.incarnation && !self.is_peer(member.incarnation));
         let unlisted: Vec<&str> = unlisted.map(|member| member.addr.as_str()).collect();
         let allowed = usize::from(members.count() <= BFT_VALIDATORS_MIN);
-        (self.is_bft && unlisted.len() > allowed && !planted("unlisted-members")).then(|| {
+        planted!(UnlistedMembers => return None);
+        (self.is_bft && unlisted.len() > allowed).then(|| {
             format!(
                 "cluster.peers of {} does not list {}: in BFT mode it may omit one node of a seven-node \
                  cluster, and none of a larger one. List all intended members and stop the other nodes",

@@ -5,7 +5,7 @@ use mareedb_config::is_loopback;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::hello::NodeIdentity;
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 
 /// How long a joining node may be offline before its addition is abandoned.
 const JOIN_MS: u64 = 600_000;
@@ -90,7 +90,8 @@ pub fn next(metadata: &Metadata, observed: &Observations, me: NodeId) -> Option<
 /// MEM-6: whether all nodes have saved the next format level, after which none can start with a release that does not
 /// support it.
 fn is_saved(metadata: &Metadata, observed: &Observations) -> bool {
-    nodes_without_saved_level(metadata, observed).next().is_none() || failpoint(Failpoint::LevelAssumed)
+    planted!(LevelAssumed => return true);
+    nodes_without_saved_level(metadata, observed).next().is_none()
 }
 
 /// Returns the names of the nodes that have not saved the next format level, or cannot confirm it now.
@@ -114,8 +115,8 @@ pub fn nodes_without_saved_level<'a>(
 pub fn next_level(metadata: &Metadata, observed: &Observations) -> u32 {
     let first_level = |(id, _): (&NodeId, &MemberRecord)| {
         let report = observed.get(id).and_then(|observed| observed.report.as_ref());
-        let unknown = if failpoint(Failpoint::LevelAssumed) { LEVEL } else { 0 };
-        report.map_or(unknown, |report| report.first_level)
+        planted!(LevelAssumed if report.is_none() => return LEVEL);
+        report.map_or(0, |report| report.first_level)
     };
     let known = metadata.current_nodes().map(first_level).min().unwrap_or(0);
     metadata.cluster.next_level.max(known.min(LEVEL))

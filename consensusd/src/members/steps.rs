@@ -7,9 +7,8 @@
 use super::voters::UNAVAILABLE_MS;
 use super::{InitialCluster, Metadata, NodeState, Observation, Observations};
 use crate::messages::raft::{Membership, ReplicaLocation};
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use std::collections::BTreeSet;
 
 /// The next action of a group's leader.
@@ -76,6 +75,7 @@ impl Group<'_> {
     }
 
     fn change_voters(&self, voters: Vec<BTreeSet<ReplicaId>>, observed: &Observations) -> Step {
+        planted!(VotersUnready => return Step::Change(self.with_voters(voters)));
         // Leaving a joint membership needs only the new voters, and may be the only option if the old ones are lost.
         let before = match &self.members.voters[..] {
             [one] => Some(one),
@@ -84,10 +84,8 @@ impl Group<'_> {
         let all = before.into_iter().chain(&voters);
         let mut missing = all.filter_map(|voters| self.missing(voters, observed));
         match missing.next() {
-            Some(names) if !failpoint(Failpoint::VotersUnready) => {
-                Step::Wait(format!("{} to be online and caught up", names.join(", ")))
-            }
-            _ => Step::Change(self.with_voters(voters)),
+            Some(names) => Step::Wait(format!("{} to be online and caught up", names.join(", "))),
+            None => Step::Change(self.with_voters(voters)),
         }
     }
 
@@ -98,7 +96,8 @@ impl Group<'_> {
             self.voters.iter().partition(|node| current.contains(&self.replica(**node)));
         let has_alternative = new.iter().filter_map(|node| observed.get(node)).any(Observation::is_fit_to_lead);
         let is_ruled_out = |node: &Observation| {
-            let is_unfit = node.could_acknowledge() && !node.is_fit_to_lead() && !planted("unfit-successor");
+            let is_unfit = node.could_acknowledge() && !node.is_fit_to_lead();
+            planted!(UnfitSuccessor => let is_unfit = false);
             node.unavailable_ms >= UNAVAILABLE_MS || (is_unfit && has_alternative)
         };
         staying.iter().any(|node| !observed.get(node).is_some_and(is_ruled_out))
@@ -110,10 +109,8 @@ impl Group<'_> {
             return Step::Nothing;
         };
         let me = self.replica(self.me);
-        if self.members.voters.len() > 1 && failpoint(Failpoint::JointStays) {
-            return Step::Nothing;
-        }
         if self.members.voters.len() > 1 {
+            planted!(JointStays => return Step::Nothing);
             return if last.contains(&me) {
                 self.change_voters(vec![last.clone()], observed)
             } else {

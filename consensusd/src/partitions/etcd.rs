@@ -73,7 +73,7 @@ mod tests {
     use crate::partitions::splits;
     use bytes::Bytes;
     use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId};
-    use mareedb_ipc::world::{Failpoint, plant};
+    use mareedb_planted::{Fault, plant};
 
     fn on_three_nodes(group: GroupId) -> PartitionRecord {
         PartitionRecord::new(group, Bytes::new(), (1..=3).map(|node| (NodeId(node), Role::Voter)))
@@ -133,7 +133,7 @@ mod tests {
     fn a_split_key_never_selects_the_etcd_group() {
         let mut metadata = created();
         metadata.partitions.extend([FIRST_DATA_GROUP, ETCD_GROUP].map(|group| (group, on_three_nodes(group))));
-        for (planted, expected) in [(Some(Failpoint::EtcdGroupSplit), ETCD_GROUP), (None, FIRST_DATA_GROUP)] {
+        for (planted, expected) in [(Some(Fault::EtcdGroupSplit), ETCD_GROUP), (None, FIRST_DATA_GROUP)] {
             plant(planted);
             assert_eq!(splits::partition_of(&metadata, b"key").unwrap().0, expected);
         }

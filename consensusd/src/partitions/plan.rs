@@ -12,8 +12,8 @@ use super::steps::is_healthy;
 use crate::members::voters::voter_count;
 use crate::members::{MemberRecord, Metadata, NodeState, Observation, Observations, PartitionRecord, Role};
 use crate::messages::partition_report::PartitionReport;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId};
+use mareedb_planted::planted;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of partitions being copied concurrently across the cluster.
@@ -165,9 +165,7 @@ impl<'a> Planner<'a> {
 
     /// Counts the partition's lasting voters in the zone of `node`, other than those on `node` and `without`.
     fn crowding(&self, group: GroupId, node: NodeId, without: NodeId) -> usize {
-        if planted("zones-ignored") {
-            return 0;
-        }
+        planted!(ZonesIgnored => return 0);
         let voters = self.record(group).with_role(Role::Voter).map(|it| it.node);
         self.metadata
             .zone_mates(node, voters.filter(|it| *it != without && self.may_keep_voters(*it, self.input.heal_after_ms)))
@@ -457,7 +455,8 @@ impl<'a> Planner<'a> {
             // leadership itself or is replaced in an election.
             let has_lost = |node: NodeId| {
                 let has_successor = input.reports.get(group).is_some_and(|(leader, _)| *leader != node);
-                fit_ms(node).is_none() && (has_successor || planted("restart-moves-leaders"))
+                planted!(RestartMovesLeaders => let has_successor = true);
+                fit_ms(node).is_none() && has_successor
             };
             record.leader = record.leader.filter(|node| votes && (record.is_leader_pinned || !has_lost(*node)));
             if let Some(node) = record.leader {

@@ -8,9 +8,9 @@ use crate::members::requests::precondition_failed;
 use crate::members::{Metadata, PartitionRecord, Role};
 use crate::messages::partition_report::Survivor;
 use crate::messages::raft::next_era;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::members::{MembersError, MembersErrorKind};
 use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
+use mareedb_planted::planted;
 use std::collections::BTreeMap;
 
 /// The nodes that are online, each with the survivors that it reports.
@@ -65,7 +65,9 @@ pub fn choose<'a>(
     })?;
     let has_majority =
         |voters: &Vec<NodeId>| voters.iter().filter(|it| online.contains_key(it)).count() > voters.len() / 2;
-    if survivor.voters.iter().all(has_majority) && !planted("majority-recovered") {
+    let is_available = survivor.voters.iter().all(has_majority);
+    planted!(MajorityRecovered => let is_available = false);
+    if is_available {
         return Err(precondition_failed(format!("a majority of the voters of {group} is online"), NOTHING_TO_DO));
     }
     let info = &metadata.nodes[&node].info;

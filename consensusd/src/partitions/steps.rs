@@ -4,9 +4,8 @@
 use crate::members::{Metadata, Observation, Observations, PartitionRecord, Role};
 use crate::messages::partition_report::PartitionReport;
 use crate::messages::raft::{Membership, ReplicaLocation};
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::{NodeId, ReplicaId};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use std::collections::BTreeSet;
 
 /// The coordinator's next action for a partition.
@@ -63,8 +62,10 @@ pub fn next(
     let current = || report.replicas.iter().map(|replica| (replica.id, replica.node));
     let healthy = |voters: &BTreeSet<ReplicaId>| voters.iter().filter(|id| is_healthy(report, observed, **id)).count();
     // MEM-5
-    let has_majority =
-        |voters: &BTreeSet<ReplicaId>| healthy(voters) > voters.len() / 2 || failpoint(Failpoint::VotersUnready);
+    let has_majority = |voters: &BTreeSet<ReplicaId>| {
+        planted!(VotersUnready => return true);
+        healthy(voters) > voters.len() / 2
+    };
     if report.voters.len() > 1 {
         // MEM-4: complete the joint change, unless the leader is not a new voter, because it would keep leading.
         let can_finish = last.contains(&me.id) && has_majority(&last);
@@ -86,7 +87,9 @@ pub fn next(
             let node = report.replica(*id).and_then(|replica| observed.get(&replica.node));
             is_healthy(report, observed, *id) && node.is_some_and(Observation::is_fit_to_lead)
         };
-        let has_successor = if desired.difference(&last).any(can_lead) && !planted("unfit-successor") {
+        let has_alternative = desired.difference(&last).any(can_lead);
+        planted!(UnfitSuccessor => let has_alternative = false);
+        let has_successor = if has_alternative {
             desired.intersection(&last).any(can_lead)
         } else {
             desired.intersection(&last).any(|id| is_healthy(report, observed, *id))
@@ -101,7 +104,7 @@ pub fn next(
     // PART-7: a change must not reduce the number of healthy voters, unless all remaining voters are healthy.
     let loses_none = healthy(&desired) >= healthy(&last).min(desired.len())
         && desired.difference(&last).all(|id| is_healthy(report, observed, *id));
-    let loses_none = loses_none || planted("healthy-voter-lost");
+    planted!(HealthyVoterLost => let loses_none = true);
     if desired == last || !has_majority(&last) || !has_majority(&desired) || !loses_none {
         return Step::Wait;
     }

@@ -14,7 +14,7 @@ use crate::rpc::frame::{IN_FLIGHT_MAX, Request, Response};
 use crate::rpc::{RpcError, StreamCall};
 use crate::rt;
 use futures::{Stream, StreamExt};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use openraft::alias::LogIdOf;
 use openraft::errors::{NetworkError, RPCError};
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
@@ -145,7 +145,8 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
                     }
                 }
                 () = rt::sleep_until(deadline), if !self.in_flight.is_empty() => {
-                    if !self.call.is_numbered() || failpoint(Failpoint::ImpatientAppends) {
+                    planted!(ImpatientAppends => return Some(Err(stream_error("timed out waiting for a response"))));
+                    if !self.call.is_numbered() {
                         return Some(Err(stream_error("timed out waiting for a response")));
                     }
                     if let Err(error) = self.request_progress() {
@@ -158,11 +159,8 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
 
     fn response_timeout(&self) -> Duration {
         let timeout = self.contact.timeout();
-        if self.call.is_numbered() || failpoint(Failpoint::ImpatientAppends) {
-            timeout
-        } else {
-            timeout * LEGACY_TIMEOUT_FACTOR
-        }
+        planted!(ImpatientAppends => return timeout);
+        if self.call.is_numbered() { timeout } else { timeout * LEGACY_TIMEOUT_FACTOR }
     }
 
     /// Handles a response. Returns `None` if it contains no new result for openraft.

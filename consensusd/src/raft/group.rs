@@ -20,7 +20,8 @@ use mareedb_config::Config;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
 use mareedb_ipc::wire::{LogPosition, NodeId, RandomId, ReplicaId, Vote};
-use mareedb_ipc::world::{Failpoint, failpoint, is_simulated};
+use mareedb_ipc::world::is_simulated;
+use mareedb_planted::planted;
 use openraft::alias::SnapshotOf;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError};
@@ -124,12 +125,8 @@ fn settings(config: &Config, cluster: RandomId, restores: bool) -> Result<openra
 /// Returns how openraft confirms leadership before it returns a read index. A recent response from a majority is
 /// sufficient, because [`crate::replica::read_index`] checks afterwards that this replica is still the leader.
 fn linearizer_option() -> LinearizerOption {
-    if failpoint(Failpoint::LeaseReads) {
-        return ReadPolicy::LeaseRead.into();
-    }
-    if failpoint(Failpoint::OldAnswersConfirm) {
-        return ReadPolicy::ReadIndex.into();
-    }
+    planted!(LeaseReads => return ReadPolicy::LeaseRead.into());
+    planted!(OldAnswersConfirm => return ReadPolicy::ReadIndex.into());
     LinearizerOption::new(None, true)
 }
 
@@ -307,8 +304,9 @@ impl Raft {
     /// precede entries that were acknowledged before the restart. Later terms are not adjusted: they have their own
     /// no-op entry, and their log may be shorter.
     pub fn not_before_restart(&self, at: LogPosition) -> LogPosition {
+        planted!(RestoredReads => return at);
         match self.restored {
-            Some(restored) if restored.term == at.term && !failpoint(Failpoint::RestoredReads) => {
+            Some(restored) if restored.term == at.term => {
                 let index = at.index.max(restored.last);
                 LogPosition { index, ..at }
             }

@@ -7,7 +7,7 @@ use super::C;
 use super::status::Members;
 use crate::rt;
 use mareedb_ipc::wire::ReplicaId;
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftMetrics;
@@ -145,7 +145,8 @@ impl Contact {
 
     /// Like [`Contact::has_quorum`], but does not count the excluded replicas.
     fn has_quorum_without(&self, is_excluded: impl Fn(ReplicaId) -> bool) -> bool {
-        self.is_in_grace_period() || failpoint(Failpoint::LeadsUnheard) || self.has_majority_without(is_excluded)
+        planted!(LeadsUnheard => return true);
+        self.is_in_grace_period() || self.has_majority_without(is_excluded)
     }
 
     /// Returns whether a majority has responded recently, not counting the excluded replicas.

@@ -16,7 +16,7 @@ use crate::storage::unexpected_response;
 use mareedb_ipc::wire::stable::log::LogEntry;
 use mareedb_ipc::wire::storage::{ReplicaState, StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::{GroupId, LogPosition};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use openraft::alias::{EntryOf, LogIdOf, VoteOf};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
@@ -151,6 +151,21 @@ impl LogStore {
         let inner = self.inner.lock();
         let upto = inner.last?.index.checked_sub(entries)?;
         Some(upto).filter(|upto| *upto >= inner.first())
+    }
+
+    /// Removes the entries after `last` from memory.
+    fn forget_after(&self, last: Option<LogIdOf<C>>) {
+        self.timeline.truncated(last.map(|last| last.index));
+        let mut inner = self.inner.lock();
+        let keep = last.map_or(0, |last| last.index + 1);
+        while inner.tail.back().is_some_and(|(entry, _)| entry.log_id.index >= keep) {
+            let dropped = inner.tail.pop_back().map_or(0, |(_, size)| size);
+            inner.tail_bytes -= dropped;
+        }
+        inner.marks.truncate(keep);
+        inner.last = last;
+        let durable = inner.durable.load(Ordering::Relaxed).min(keep);
+        inner.durable = Arc::new(AtomicU64::new(durable));
     }
 }
 
@@ -347,11 +362,12 @@ impl RaftLogStorage<C> for LogStore {
 
     async fn save_vote(&mut self, vote: &VoteOf<C>) -> Result<(), io::Error> {
         let operation = ToStorage::SaveVote { group: self.group, vote: from_vote(vote) };
-        if failpoint(Failpoint::VoteNotAwaited) {
+        planted!(VoteNotAwaited => {
             self.link.send(&operation, OnDurable::Nothing).await;
-        } else {
-            self.link.send_durably(&operation).await;
-        }
+            self.inner.lock().vote = Some(*vote);
+            return Ok(());
+        });
+        self.link.send_durably(&operation).await;
         self.inner.lock().vote = Some(*vote);
         Ok(())
     }
@@ -395,11 +411,10 @@ impl RaftLogStorage<C> for LogStore {
             }
             let next = published.last().map(|(entry, _)| entry.log_id.index + 1);
             let last_batch = entries.peek().is_none();
+            planted!(AppendNotAwaited if last_batch && next.is_some() => if let Some(callback) = callback.take() {
+                callback.io_completed(Ok(()));
+            });
             let on_durable = match (last_batch, next, callback.take()) {
-                (true, Some(_), Some(callback)) if failpoint(Failpoint::AppendNotAwaited) => {
-                    callback.io_completed(Ok(()));
-                    OnDurable::Nothing
-                }
                 (true, Some(next), Some(callback)) => {
                     let durable = self.inner.lock().durable.clone();
                     let timeline = self.timeline.clone();
@@ -447,20 +462,12 @@ impl RaftLogStorage<C> for LogStore {
             self.group
         );
         let operation = ToStorage::Truncate { group: self.group, last: last.as_ref().map(position) };
-        if !failpoint(Failpoint::TruncationIgnored) {
-            self.link.send(&operation, OnDurable::Nothing).await;
-        }
-        self.timeline.truncated(last.map(|last| last.index));
-        let mut inner = self.inner.lock();
-        let keep = last.map_or(0, |last| last.index + 1);
-        while inner.tail.back().is_some_and(|(entry, _)| entry.log_id.index >= keep) {
-            let dropped = inner.tail.pop_back().map_or(0, |(_, size)| size);
-            inner.tail_bytes -= dropped;
-        }
-        inner.marks.truncate(keep);
-        inner.last = last;
-        let durable = inner.durable.load(Ordering::Relaxed).min(keep);
-        inner.durable = Arc::new(AtomicU64::new(durable));
+        planted!(TruncationIgnored => {
+            self.forget_after(last);
+            return Ok(());
+        });
+        self.link.send(&operation, OnDurable::Nothing).await;
+        self.forget_after(last);
         Ok(())
     }
 

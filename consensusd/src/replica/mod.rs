@@ -33,7 +33,7 @@ use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::storage::StorageRequest;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId, Revision};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use proposals::{FirstEntry, Proposals};
 use read_index::Reads;
@@ -255,9 +255,7 @@ impl Replica {
     /// entry.
     pub fn applied(&self) -> Option<LogPosition> {
         let by_raft = self.status().applied;
-        if failpoint(Failpoint::StartedShown) {
-            return by_raft;
-        }
+        planted!(StartedShown => return by_raft);
         by_raft.max(self.0.recovered_applied)
     }
 

@@ -24,7 +24,7 @@ use mareedb_ipc::wire::stable::command::{Command, Outcome, Rules, SessionRef, St
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::ticket::Ticket;
 use mareedb_ipc::wire::{NodeId, RandomId, decode};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -460,7 +460,10 @@ impl Proposals {
         };
         // ONCE-2: the client of an expired command may have given up and written a newer value. Commands that pass this
         // check are appended before any that arrive later.
-        let in_time = |proposal: &Proposal| !proposal.deadline.has_passed() || failpoint(Failpoint::LateProposed);
+        let in_time = |proposal: &Proposal| {
+            planted!(LateProposed => return true);
+            !proposal.deadline.has_passed()
+        };
         let (batch, late): (Vec<Proposal>, Vec<Proposal>) = batch.into_iter().partition(in_time);
         self.reject(late, &ConsensusError::NotReady);
         if batch.is_empty() {

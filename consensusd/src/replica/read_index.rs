@@ -13,7 +13,7 @@ use futures::{FutureExt, StreamExt};
 use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::{LogPosition, ReplicaId};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -97,9 +97,9 @@ impl Voters {
             return Err(ConsensusError::NotLeader { leader: raft.leader_node() });
         }
         let at = raft.read_index().await?;
-        if !failpoint(Failpoint::LeaseReads) && !failpoint(Failpoint::OldAnswersConfirm) {
-            self.confirm_leadership(at.term).await?;
-        }
+        planted!(LeaseReads => return Ok(at));
+        planted!(OldAnswersConfirm => return Ok(at));
+        self.confirm_leadership(at.term).await?;
         Ok(at)
     }
 

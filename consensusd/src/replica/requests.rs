@@ -6,12 +6,12 @@ use crate::messages::raft::{AppendRequest, Membership, era};
 use crate::rpc::frame::{Frame, Request, Response, Route};
 use crate::rt;
 use crate::storage::unexpected_response;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::Cause;
 use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{LogPosition, NodeId, RandomId, ReplicaId, Vote};
+use mareedb_planted::planted;
 
 /// The maximum number of requests waiting for Raft. Raft handles no requests while it waits for a dead storaged to
 /// persist a vote, and each read round at the leader sends another one.
@@ -99,9 +99,9 @@ impl Replica {
             Request::Transfer { from: vote, .. } | Request::Snapshot { finish: Some((vote, _)), .. } => vote,
             _ => return false,
         };
+        planted!(LostReplicaAnswered => return false);
         era(vote.term) < self.log().last().map_or(0, |last| era(last.term))
             && self.0.raft.members().location(from).is_none()
-            && !planted("lost-replica-answered")
     }
 
     /// LIVE-8: returns whether a request is a pre-vote that would disrupt an active partition leader. Raft would grant
@@ -174,11 +174,13 @@ impl Replica {
     /// Checks a request's route and sending node. Returns the reason if the request must not reach Raft.
     fn route_error(&self, node: Option<NodeId>, route: Route) -> Option<String> {
         let own = self.0.route;
-        if route.cluster != own.cluster && !planted("any-cluster") {
+        planted!(AnyCluster => let route = Route { cluster: own.cluster, ..route });
+        if route.cluster != own.cluster {
             // FORM-2
             return Some(format!("wrong cluster: the receiver belongs to cluster {}", own.cluster));
         }
-        if route.to != own.to && !planted("any-replica") {
+        planted!(AnyReplica => let route = Route { to: own.to, ..route });
+        if route.to != own.to {
             // RAFT-5
             return Some(format!("replica {} is not on the receiving node", route.to));
         }

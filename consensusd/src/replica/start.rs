@@ -20,7 +20,7 @@ use mareedb_ipc::wire::storage::{ReplicaState, StorageRequest, StorageResponse, 
 use mareedb_ipc::wire::{
     FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Revision, Vote, encode,
 };
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -118,9 +118,7 @@ pub fn is_clean(
     storage_generation: RandomId,
     is_state_trusted: bool,
 ) -> bool {
-    if failpoint(Failpoint::RestoreAlways) {
-        return true;
-    }
+    planted!(RestoreAlways => return true);
     is_state_trusted
         && local_generation == storage_generation
         && state.vote.is_some_and(|(_, operation)| operation.generation == local_generation)
@@ -236,10 +234,10 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
         }
     }
     let is_first_group = start.group <= FIRST_DATA_GROUP && own == InitialCluster::replica(start.group, start.me);
-    let new = has_no_log(&state)
-        && is_first_group
-        && (start.is_initial_member || failpoint(Failpoint::JoinerBegins))
-        && (start.founder || !failpoint(Failpoint::FounderBegins));
+    let may_initialize = start.is_initial_member;
+    planted!(JoinerBegins => let may_initialize = true);
+    planted!(FounderBegins if !start.founder => let may_initialize = false);
+    let new = has_no_log(&state) && is_first_group && may_initialize;
     let initial_members = match new {
         true => Some(Membership::from_voters(initial_locations(&start.formed, start.group))),
         false => start.etcd.as_ref().filter(|_| has_no_log(&state)).map(|etcd| etcd.initial_members.clone()),

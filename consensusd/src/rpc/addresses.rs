@@ -19,7 +19,7 @@ impl Addresses {
         has_changed
     }
 
-    /// Updates a member's address to one that the member itself claims. Only used by a failpoint (MEM-1).
+    /// Updates a member's address to one that the member itself claims. Only used by a planted fault (MEM-1).
     pub(crate) fn moved(&self, node: NodeId, addr: &str) {
         self.0.lock().insert(node, addr.to_owned());
     }

@@ -12,8 +12,8 @@ use mareedb_ipc::wire::stable::command::{Command, Op, SessionRef, Txn, encode_co
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, RandomId};
-use mareedb_ipc::world::{Failpoint, plant};
 use mareedb_ipc::{Gauge, Inheritance, RingSizes, Role, Topology};
+use mareedb_planted::{Fault, plant};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -33,7 +33,7 @@ struct Daemon {
 }
 
 impl Daemon {
-    fn start(inheritance: Inheritance, planted: Option<Failpoint>) -> Daemon {
+    fn start(inheritance: Inheritance, planted: Option<Fault>) -> Daemon {
         let (kill, killed) = tokio::sync::oneshot::channel();
         let config = serde_json::from_str(inheritance.config_json()).expect("the configuration should be valid");
         let thread = std::thread::spawn(move || {
@@ -84,7 +84,7 @@ pub const SPARE: usize = 3;
 pub struct Cluster {
     nodes: Vec<Node>,
     network: Network,
-    planted: Option<Failpoint>,
+    planted: Option<Fault>,
     sequence: u64,
 }
 
@@ -113,20 +113,20 @@ fn config(node: usize, timing: &Timing, change: &impl Fn(&mut Config)) -> Config
 }
 
 impl Cluster {
-    /// Starts three nodes with the failpoint `planted`, if any, and waits until they have formed a cluster.
-    pub fn form(timing: &Timing, planted: Option<Failpoint>) -> Cluster {
+    /// Starts three nodes with the fault `planted`, if any, and waits until they have formed a cluster.
+    pub fn form(timing: &Timing, planted: Option<Fault>) -> Cluster {
         Cluster::form_with(timing, planted, |_| {})
     }
 
     /// Like [`Cluster::form`], but applies `change` to each node's configuration.
-    pub fn form_with(timing: &Timing, planted: Option<Failpoint>, change: impl Fn(&mut Config)) -> Cluster {
+    pub fn form_with(timing: &Timing, planted: Option<Fault>, change: impl Fn(&mut Config)) -> Cluster {
         Cluster::form_with_rings(timing, planted, change, [1 << 20; 3])
     }
 
     /// Like [`Cluster::form_with`], but with the given ring size for each node.
     pub fn form_with_rings(
         timing: &Timing,
-        planted: Option<Failpoint>,
+        planted: Option<Fault>,
         change: impl Fn(&mut Config),
         rings: [u64; 3],
     ) -> Cluster {
@@ -137,12 +137,7 @@ impl Cluster {
         cluster
     }
 
-    pub fn start(
-        timing: &Timing,
-        planted: Option<Failpoint>,
-        change: impl Fn(&mut Config),
-        rings: [u64; 3],
-    ) -> Cluster {
+    pub fn start(timing: &Timing, planted: Option<Fault>, change: impl Fn(&mut Config), rings: [u64; 3]) -> Cluster {
         let mut nodes = Vec::new();
         let mut ports = Vec::new();
         for (number, ring) in rings.into_iter().chain([1 << 20]).enumerate() {

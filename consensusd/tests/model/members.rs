@@ -9,13 +9,13 @@ use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
 use mareedb_ipc::wire::stable::members::{MembersAction, MembersErrorKind, MembersReply, MembersRequest};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, decode};
-use mareedb_ipc::world::Failpoint;
+use mareedb_planted::Fault;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 /// Forms a cluster and waits until its format level allows membership changes.
-fn form(planted: Option<Failpoint>) -> Cluster {
+fn form(planted: Option<Fault>) -> Cluster {
     let cluster = Cluster::form(&DEFAULT, planted);
     for node in 0..3 {
         cluster.disk(node).wait("the format level to be raised", |content| {
@@ -75,7 +75,7 @@ fn last_members(cluster: &Cluster, node: usize) -> Membership {
 /// MEM-5: a voter is removed while another voter is lagging. Without the rule, the remaining voters cannot commit.
 #[test]
 fn writes_continue_while_a_removal_waits_for_a_lagging_voter() {
-    for planted in [None, Some(Failpoint::VotersUnready)] {
+    for planted in [None, Some(Fault::VotersUnready)] {
         let mut cluster = form(planted);
         let leader = cluster.leader_of_all();
         let (lagging, leaving) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -106,7 +106,7 @@ fn writes_continue_while_a_removal_waits_for_a_lagging_voter() {
 /// member.
 #[test]
 fn leader_with_stale_metadata_does_not_change_membership() {
-    for planted in [None, Some(Failpoint::RowsOutdated)] {
+    for planted in [None, Some(Fault::RowsOutdated)] {
         let mut cluster = form(planted);
         let old = cluster.leader_of_all();
         let new = (old + 1) % 3;
@@ -163,7 +163,7 @@ fn is_campaign(frame: &Frame) -> bool {
 /// the coordinator would pause before it reached the rule's check.
 #[test]
 fn leader_isolated_from_the_meta_group_does_not_change_membership() {
-    for planted in [Failpoint::LeadsUnheard, Failpoint::RowsOutdated] {
+    for planted in [Fault::LeadsUnheard, Fault::RowsOutdated] {
         let mut cluster = form(Some(planted));
         let old = cluster.leader_of_all();
         let others = [(old + 1) % 3, (old + 2) % 3];
@@ -204,7 +204,7 @@ fn leader_isolated_from_the_meta_group_does_not_change_membership() {
         cluster
             .network()
             .wait("the old leader to lead the data group", |views| leads_data_group(views.get(&old)?).then_some(()));
-        if planted == Failpoint::RowsOutdated {
+        if planted == Fault::RowsOutdated {
             cluster.disk(old).wait("the new node to be removed", |content| {
                 let log = &content.groups[&FIRST_DATA_GROUP].log;
                 (members_in(log).locations.len() == 3).then_some(())

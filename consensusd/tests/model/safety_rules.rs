@@ -1,5 +1,5 @@
 //! Tests failures that only a safety rule prevents, such as divergence after a lost log tail, and stale lease reads.
-//! Each scenario runs once with the rule and once with a failpoint that disables it, to show that the test detects the
+//! Each scenario runs once with the rule and once with a fault that disables it, to show that the test detects the
 //! failure.
 
 use crate::cluster::{Cluster, DEFAULT, TIMEOUT, Timing, data_group};
@@ -7,7 +7,7 @@ use mareedb_consensusd::rpc::frame::{Frame, Response};
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
 use mareedb_ipc::wire::gateway::Deadline;
 use mareedb_ipc::wire::stable::command::LEVEL;
-use mareedb_ipc::world::Failpoint;
+use mareedb_planted::Fault;
 use std::time::{Duration, Instant};
 
 /// Returns the index of the data group's last entry on a node's disk.
@@ -67,7 +67,7 @@ fn leader_with_a_lost_log_tail_needs_an_election() {
 /// If a leader resumes despite a lost log tail, the replicas diverge and the checker detects it.
 #[test]
 fn a_leader_that_is_restored_with_a_lost_log_tail_diverges() {
-    let planted = Some(Failpoint::RestoreAlways);
+    let planted = Some(Fault::RestoreAlways);
     let mut found = Vec::new();
     for _ in 0..4 {
         let mut cluster = Cluster::form(&DEFAULT, planted);
@@ -151,7 +151,7 @@ fn deposed_leader_serves_no_reads() {
 /// If reads rely on the leader lease, the test detects a stale read.
 #[test]
 fn with_lease_reads_a_deposed_leader_serves_stale_reads() {
-    let planted = Some(Failpoint::LeaseReads);
+    let planted = Some(Fault::LeaseReads);
     let mut cluster = Cluster::form(&LONG_LEASE, planted);
     let mut responses = Vec::new();
     for round in 0..6 {
@@ -184,7 +184,7 @@ const LONG_TIMEOUTS: Timing = Timing { heartbeat_ms: 100, min_ms: 1000, max_ms: 
 
 /// Deposes the leader while both followers' responses to an append are in flight. The responses arrive after a read has
 /// started on the old leader. Returns the result of that read.
-fn read_while_old_responses_arrive(planted: Option<Failpoint>) -> Result<Option<String>, String> {
+fn read_while_old_responses_arrive(planted: Option<Fault>) -> Result<Option<String>, String> {
     let attempt = |_| try_old_responses(&mut Cluster::form(&LONG_TIMEOUTS, planted));
     (0..8).find_map(attempt).expect("no election finished in time")
 }
@@ -249,7 +249,7 @@ fn old_responses_confirm_no_read() {
 fn with_the_librarys_read_index_old_responses_confirm_a_read() {
     let mut responses = Vec::new();
     for _ in 0..6 {
-        let response = read_while_old_responses_arrive(Some(Failpoint::OldAnswersConfirm));
+        let response = read_while_old_responses_arrive(Some(Fault::OldAnswersConfirm));
         if response == Ok(Some("old".into())) {
             return;
         }
@@ -295,7 +295,7 @@ fn leader_without_responses_from_a_majority_is_replaced() {
 /// If a leader keeps sending heartbeats without responses from a majority, its followers never elect a new leader.
 #[test]
 fn a_leader_that_renews_its_lease_without_a_majority_stays() {
-    let mut cluster = Cluster::form(&DEFAULT, Some(Failpoint::LeadsUnheard));
+    let mut cluster = Cluster::form(&DEFAULT, Some(Fault::LeadsUnheard));
     let long = Duration::from_millis(5 * DEFAULT.max_ms);
     assert_eq!(cut_off_responses(&mut cluster, long), None);
 }
@@ -303,7 +303,7 @@ fn a_leader_that_renews_its_lease_without_a_majority_stays() {
 /// ONCE-2: a command is not proposed after its deadline. Without the rule it overwrites a newer value.
 #[test]
 fn a_late_command_is_not_proposed() {
-    for planted in [None, Some(Failpoint::LateProposed)] {
+    for planted in [None, Some(Fault::LateProposed)] {
         let mut cluster = Cluster::form(&DEFAULT, planted);
         let leader = cluster.write(&[0, 1, 2], "key", "new");
         let late = cluster.write_until(leader, "key", "old", Deadline(0));

@@ -6,7 +6,7 @@ use crate::text::sanitize;
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::bounds::USER_BYTES_MAX;
-use mareedb_ipc::planted;
+use mareedb_planted::planted;
 use prost::Message;
 use std::collections::BTreeSet;
 
@@ -293,7 +293,8 @@ fn check(policy: &v1::Policy) -> Result<(), ApiError> {
         .chain(&policy.anonymous)
         .try_for_each(|permissions| check_permissions(policy, permissions))?;
     // ACCESS-3
-    let is_open = Policy::decode(policy.encode_to_vec().into()).has_anonymous_admin() && !planted("anonymous-admin");
+    let is_open = Policy::decode(policy.encode_to_vec().into()).has_anonymous_admin();
+    planted!(AnonymousAdmin => let is_open = false);
     require(!is_open, "anonymous clients cannot have the admin privilege, either directly or through a role")?;
     let mut ids = BTreeSet::new();
     for user in &policy.users {
@@ -332,8 +333,9 @@ pub fn apply(
     policy.refused_certificates.sort_unstable();
     policy.refused_certificates.dedup();
     check(&policy)?;
+    planted!(AuditRecordUnbounded => return Ok((policy, description)));
     // ACCESS-6: the audit record must list every permission that is granted.
-    if description.len() > RECORD_BYTES_MAX && !planted("audit-record-unbounded") {
+    if description.len() > RECORD_BYTES_MAX {
         let reason =
             format!("the change lists too many permissions: its audit record would exceed {RECORD_BYTES_MAX} bytes");
         return Err(ApiError::bad_request(reason).with_remedy("Grant or revoke them in several requests."));

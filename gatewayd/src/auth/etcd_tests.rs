@@ -1,12 +1,12 @@
 //! Tests the permissions and credentials of the etcd API.
 
 use super::*;
-use crate::failpoint::{Failpoint, PLANTED};
 use mareedb_api::v1;
 use mareedb_api::values::Power;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::Op;
 use mareedb_ipc::wire::stable::etcd::{Condition, EtcdRequest, Operand, Selection, SortBy, Span, Step};
+use mareedb_planted::{Fault, plant};
 use serde_json::{Value, json};
 
 fn grant(permissions: Value) -> Grant {
@@ -77,7 +77,7 @@ fn etcd_9_every_step_requires_etcd_permissions_for_all_of_its_keys() {
 #[test]
 #[should_panic(expected = "wrong decision")]
 fn native_permissions_that_apply_to_etcd_keys_are_detected() {
-    PLANTED.set(Some(Failpoint::KeySpacesConfused));
+    plant(Some(Fault::KeySpacesConfused));
     etcd_9_every_step_requires_etcd_permissions_for_all_of_its_keys();
 }
 

@@ -5,10 +5,10 @@
 //! password invalidates the user's tokens.
 
 use super::{Grant, Policy, unauthenticated};
-use crate::failpoint::{Failpoint, failpoint};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use mareedb_api::{ApiError, v1};
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use ring::hmac;
 use std::collections::HashMap;
@@ -27,8 +27,8 @@ const EXTENSIONS_MAX: usize = 65_536;
 type Mac = [u8; 32];
 
 fn signed_text(user: &v1::User, expires_unix_ms: u64) -> String {
-    let hash = if failpoint(Failpoint::LoginOutlivesPassword) { "" } else { &user.password_hash };
-    format!("{}:{expires_unix_ms}:{hash}", user.name)
+    planted!(LoginOutlivesPassword => return format!("{}:{expires_unix_ms}:", user.name));
+    format!("{}:{expires_unix_ms}:{}", user.name, user.password_hash)
 }
 
 /// Issues a token to a user whose password was verified against `policy`. Returns `None` if the policy has no login key
@@ -118,7 +118,7 @@ impl Logins {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::failpoint::PLANTED;
+    use mareedb_planted::{Fault, plant};
     use prost::Message;
 
     /// Returns the successor of `before` in which the given users have the same password hash.
@@ -152,7 +152,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "the login outlived its password")]
     fn a_login_that_outlives_its_password_is_detected() {
-        PLANTED.set(Some(Failpoint::LoginOutlivesPassword));
+        plant(Some(Fault::LoginOutlivesPassword));
         etcd_10_a_login_ends_with_its_password_or_user();
     }
 

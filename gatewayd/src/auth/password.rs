@@ -9,7 +9,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::bounds::USER_BYTES_MAX;
-use mareedb_ipc::planted;
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
@@ -56,7 +56,7 @@ impl Password {
         if user.len() > USER_BYTES_MAX || text.len() > *PASSWORD_BYTES.end() {
             return None;
         }
-        planted("password-logged").then(|| tracing::warn!(user, text, "login"));
+        planted!(PasswordLogged => tracing::warn!(user, text, "login"));
         let tag = hmac::sign(&KEY, format!("{user}:{text}").as_bytes());
         Some(Password {
             user: user.into(),
@@ -106,11 +106,13 @@ pub(crate) struct Passwords {
 
 impl Default for Passwords {
     fn default() -> Passwords {
+        let hash_permit = Arc::new(Semaphore::new(1));
+        planted!(HashesInParallel => hash_permit.add_permits(WAITING_MAX - 1));
         Passwords {
             verified: Mutex::default(),
             wrong: Mutex::default(),
             checks: Mutex::default(),
-            hash_permit: Arc::new(Semaphore::new(if planted("hashes-in-parallel") { WAITING_MAX } else { 1 })),
+            hash_permit,
             by_user: RateLimit::new(10, Duration::from_secs(1)),
             by_address: RateLimit::new(100, Duration::from_millis(200)),
         }

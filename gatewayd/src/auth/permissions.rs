@@ -1,14 +1,13 @@
 //! The permissions that a caller has and those that a request requires.
 
-use crate::failpoint::{Failpoint, failpoint};
 use bytes::Bytes;
 use mareedb_api::keys::after_prefix;
 use mareedb_api::v1;
 use mareedb_api::values::Power;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{Op, Txn};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, Restriction, Span, Step};
 use mareedb_ipc::wire::stable::forwarded::Query;
+use mareedb_planted::planted;
 use std::fmt;
 use std::sync::{Arc, LazyLock};
 
@@ -207,7 +206,8 @@ fn keys_of(op: &Op) -> [Option<(Keys<'_>, bool)>; 2] {
         // `Requirement::etcd_uses` lists these keys.
         Op::Etcd(_) => return [None, None],
     };
-    [Some(own), second.filter(|_| !planted("second-key-unchecked")).map(|keys| (keys, true))]
+    planted!(SecondKeyUnchecked => let second = None);
+    [Some(own), second.map(|keys| (keys, true))]
 }
 
 impl<'a> Requirement<'a> {
@@ -288,7 +288,8 @@ impl Prefixes {
                 Keys::Range(_, end) => prefix_end.is_empty() || (!end.is_empty() && end <= prefix_end),
                 Keys::One(_) | Keys::Prefix(_) => true,
             };
-            keys.first().starts_with(prefix.as_bytes()) && (ends_within || planted("range-end-unchecked"))
+            planted!(RangeEndUnchecked => let ends_within = true);
+            keys.first().starts_with(prefix.as_bytes()) && ends_within
         })
     }
 
@@ -350,12 +351,14 @@ impl Grant {
         let native = KeyAccess::new(all.iter().map(|it| [&it.read, &it.write]));
         let has_named_proofs = [Power::Proofs, Power::Operator, Power::Admin].into_iter().any(named);
         let has_implied_proofs = !has_named_proofs && native.read.covers(Keys::ALL);
+        let is_admin = named(Power::Admin);
+        planted!(OperatorIsAdmin if named(Power::Operator) => let is_admin = true);
         let has = |privilege: &Power| match privilege {
             Power::Monitor => [Power::Monitor, Power::Operator, Power::Admin].into_iter().any(named),
-            Power::Operator => named(Power::Operator) || named(Power::Admin),
+            Power::Operator => named(Power::Operator) || is_admin,
             Power::Proofs => has_named_proofs || has_implied_proofs,
-            Power::Admin if planted("operator-is-admin") && named(Power::Operator) => true,
-            Power::Backup | Power::Admin => named(*privilege),
+            Power::Admin => is_admin,
+            Power::Backup => named(Power::Backup),
         };
         Grant {
             user: user.into(),
@@ -385,7 +388,8 @@ impl Grant {
     }
 
     fn access(&self, space: Space) -> &KeyAccess {
-        if space == Space::Native || failpoint(Failpoint::KeySpacesConfused) { &self.native } else { &self.etcd }
+        planted!(KeySpacesConfused => return &self.native);
+        if space == Space::Native { &self.native } else { &self.etcd }
     }
 
     pub(crate) fn can_read(&self, keys: Keys<'_>) -> bool {

@@ -6,7 +6,7 @@
 use super::Access;
 use mareedb_api::values::AuthMode;
 use mareedb_ipc::file_broker::{SharedValue, USERS_MARKER_FD, inherited};
-use mareedb_ipc::planted;
+use mareedb_planted::planted;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -28,8 +28,8 @@ pub(crate) enum Marker {
 pub(crate) fn follow_users_marker(access: &Access) {
     let file = inherited(USERS_MARKER_FD).map(|fd| Arc::new(SharedValue::<bool>::from(fd)));
     let mut recorded = file.as_ref().and_then(|file| file.read());
+    planted!(UsersMarkerIgnored => access.marker.get_or_init(|| Marker::NoUsers));
     access.marker.get_or_init(|| match recorded {
-        _ if planted("users-marker-ignored") => Marker::NoUsers,
         Some(true) => Marker::Users,
         Some(false) => Marker::NoUsers,
         None => Marker::Missing(Instant::now() + UNRECORDED_WAIT),

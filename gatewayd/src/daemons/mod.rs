@@ -18,6 +18,7 @@ use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainReply, ChainView
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, Revision, decode};
 use mareedb_ipc::{HistogramSnapshot, Outbox, PushError, StatusPageReader};
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -490,7 +491,8 @@ impl Calls {
             FromConsensus::Appends(appends) => *self.appends.lock() = appends,
             FromConsensus::View(view) => {
                 let view = Arc::new(*view);
-                if view.has_metadata || mareedb_ipc::planted("metadata-forgotten") {
+                planted!(MetadataForgotten => *self.last_complete_view.lock() = Some(view.clone()));
+                if view.has_metadata {
                     *self.last_complete_view.lock() = Some(view.clone());
                 }
                 let since = view.has_metadata.then(|| self.metadata_since().unwrap_or_else(Instant::now));

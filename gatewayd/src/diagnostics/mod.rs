@@ -23,9 +23,9 @@ pub(crate) use security::expiries;
 use findings::Voters;
 use mareedb_api::v1;
 use mareedb_api::values::Verdict;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
+use mareedb_planted::planted;
 use std::collections::BTreeMap;
 
 /// The input to a diagnosis, in addition to the cluster view.
@@ -225,7 +225,8 @@ pub(crate) fn diagnose(input: &DiagnosticInput<'_>, view: &ClusterView, report_f
         // A disk also appears stalled while storaged restarts. Count such a node as one failure.
         let is_stable = |member: &MemberView| {
             // MEM-9: a member counts only while it is shown to replicate.
-            let lags = member.lag_ms.is_some_and(|lag| lag > LAGGING_MS) && !planted("lag-ignored");
+            let lags = member.lag_ms.is_some_and(|lag| lag > LAGGING_MS);
+            planted!(LagIgnored => let lags = false);
             member.online && !member.disk_stalled && !lags && !unstable.contains(&member.name)
         };
         let stable = view.members.iter().filter(|member| is_voter(view, member) && is_stable(member));

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::TlsMode;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{Item, OpResult, Order, Txn, TxnResult};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, Rejection, Span, Step, StepResult};
 use mareedb_ipc::wire::stable::forwarded::{Query, Sorted};
@@ -20,6 +19,7 @@ use mareedb_ipc::wire::stable::local_query::Filter;
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::{ETCD_GROUP, GroupId, Revision};
 use mareedb_ipc::world::wall_ms;
+use mareedb_planted::planted;
 use mareedb_tls::Kind;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -55,7 +55,8 @@ impl KeyRequest for Query {
             && let Some((_, cursor)) = sorted.after.take()
         {
             let cursor = cursor.max(FIRST_KEY);
-            if sorted.end.is_empty() || cursor < sorted.end || planted("cursor-widens-range") {
+            planted!(CursorWidensRange => sorted.end = cursor.clone());
+            if sorted.end.is_empty() || cursor < sorted.end {
                 sorted.end = cursor;
             }
         }
@@ -176,7 +177,7 @@ impl Permit<'_> {
         deadline: Instant,
     ) -> Result<R, ApiError> {
         let Permit { router, caller, call, fresh, .. } = self;
-        let caller = if planted("read-checked-once") { Caller::internal() } else { caller };
+        planted!(ReadCheckedOnce => let caller = Caller::internal());
         if result.is_ok() && (router.access.version() != self.policy_version || self.checked_at.elapsed() > LONG_WAIT) {
             // Boxed, because it is rare and would make the future of every read larger.
             result = Box::pin(router.allow(caller, call, request.need(), fresh, deadline)).await.and(result);
@@ -344,9 +345,11 @@ impl Router {
         fresh: ReadConsistency,
         deadline: Instant,
     ) -> Result<Arc<Grant>, ApiError> {
+        let is_socket = matches!(caller.client.transport, Transport::Socket);
+        planted!(SocketFollowsPolicy => let is_socket = false);
         let grant = match caller.client.transport {
             Transport::Internal => return Ok(Grant::everything()),
-            Transport::Socket if !planted("socket-follows-policy") => Ok(Grant::socket()),
+            _ if is_socket => Ok(Grant::socket()),
             Transport::Node if need == Requirement::Stats && self.is_member(caller) => {
                 return Ok(Grant::socket());
             }

@@ -11,11 +11,11 @@ use bytes::Bytes;
 use mareedb_api::keys::next_key;
 use mareedb_api::values::AuthMode;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{Item, Op, Txn};
 use mareedb_ipc::wire::stable::expiry::KeyLifetime;
 use mareedb_ipc::wire::stable::local_query::{LeaseStatus, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
+use mareedb_planted::planted;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -56,7 +56,7 @@ pub(crate) fn is_forbidden(item: &Item, grant: &Grant, owner: &str, usage: Lease
     let has_put = item.expiry.as_ref().is_some_and(|expiry| expiry.on_expiry.is_some());
     let is_delegated =
         !owner.is_empty() && !item.by.is_empty() && item.by != owner && (usage == LeaseUse::Renew || !has_put);
-    let is_delegated = is_delegated || planted("lease-keys-unchecked");
+    planted!(LeaseKeysUnchecked => return false);
     !is_delegated && keys_changed_on_expiry(item).any(|key| !grant.can_write(Keys::One(key)))
 }
 

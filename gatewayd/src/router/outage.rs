@@ -2,8 +2,8 @@
 
 use super::{AttemptError, Router};
 use crate::view::{cannot_elect, has_lost_majority};
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::{GroupId, META_GROUP};
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -30,7 +30,8 @@ impl<'a> LeaderWait<'a> {
             && self.group.get().is_none()
             && router.is_partitioned()
             && router.view().is_some_and(|view| view.group(group).is_some_and(|group| group.leader.is_none()));
-        if !starts_waiting || planted("leader-waits-unlimited") {
+        planted!(LeaderWaitsUnlimited => return failure);
+        if !starts_waiting {
             return failure;
         }
         let mut waits = router.leader_waits.0.lock();

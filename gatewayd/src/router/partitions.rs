@@ -8,12 +8,12 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::try_join_all;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{Command, Outcome, encode_command};
 use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse, ReplicaStatus};
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::view::GroupView;
 use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId, Revision};
+use mareedb_planted::planted;
 use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
@@ -175,9 +175,10 @@ impl Router {
         }
         let clocks = self.clocks(ranges, ReadConsistency::Linearizable, deadline).await?;
         let newest = clocks.iter().copied().max().unwrap_or_default();
+        planted!(SinglePartitionAdvanced if clocks.len() <= 1 => self.advance_all(ranges, newest, deadline).await?);
         // MEM-6: a single partition has reached this revision, even if its local replica has restarted and is behind.
         // It may also have replicas of an earlier release, which cannot decode the command that advances a clock.
-        if clocks.len() > 1 || planted("single-partition-advanced") {
+        if clocks.len() > 1 {
             self.advance_all(ranges, newest, deadline).await?;
         }
         Ok(newest)

@@ -13,10 +13,10 @@ use crate::peer::{CallError, Peers};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::world::uptime_us;
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -219,7 +219,8 @@ impl ReadIndexes {
         let started_us = uptime_us();
         let index = (self.fetch)(*group, leader.clone()).await;
         if let Ok(Ok(index)) = index {
-            self.known.add(*group, if planted("index-dated-on-arrival") { uptime_us() } else { started_us }, index);
+            planted!(IndexDatedOnArrival => let started_us = uptime_us());
+            self.known.add(*group, started_us, index);
         }
         for read in reads {
             let _ = read.send(index.clone());

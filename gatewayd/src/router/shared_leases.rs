@@ -8,12 +8,12 @@ use super::{PartitionRef, RETRY_DELAY, Router, as_read_error, lease_unknown, out
 use crate::auth::ReadConsistency;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Op, OpResult, Txn, TxnResult};
 use mareedb_ipc::wire::stable::local_query::{Filter, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::stable::shared_lease::{Ending, LeaseStep, SharedLease};
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
+use mareedb_planted::planted;
 use tokio::time::Instant;
 
 type Ranges = Vec<(Bytes, Bytes)>;
@@ -97,9 +97,10 @@ impl Router {
 
     /// Completes the end of a lease if that has begun. Call this before telling a client that the lease is gone.
     pub(crate) async fn await_end_of_lease(&self, id: u64, deadline: Instant) -> Result<LeasedKeys, ApiError> {
+        planted!(ClosedLeaseReported => return Ok(LeasedKeys::MayRemain));
         // This node may not know of a split yet, so the number of partitions is no reason to skip the query.
         let has_level = self.view().is_some_and(|view| view.may_have_level(TICKET_LEVEL));
-        if !has_level || self.is_bft() || planted("closed-lease-reported") {
+        if !has_level || self.is_bft() {
             return Ok(LeasedKeys::MayRemain);
         }
         let query = LocalQueryKind::SharedLease { id };

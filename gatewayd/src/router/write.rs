@@ -13,12 +13,12 @@ use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::MESSAGE_EXTRA_BYTES;
 use mareedb_ipc::once::{Attempt, Failure, Request, WriteState};
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{
     ClientSignature, Command, IdempotencyKey, Op, OpResult, Outcome, SessionRef, Txn, TxnResult, encode_command,
 };
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, Step};
 use mareedb_ipc::wire::{GroupId, decode};
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -145,7 +145,9 @@ impl Router {
 
     fn command(&self, write: &Write<'_>, origin: SessionRef, epoch: u64) -> Command {
         let (txn, by) = (Txn::clone(write.txn), write.by.to_owned());
-        match (write.idempotency.clone().filter(|_| !planted("idempotency-key-dropped")), write.signature.clone()) {
+        let idempotency = write.idempotency.clone();
+        planted!(IdempotencyKeyDropped => let idempotency = None);
+        match (idempotency, write.signature.clone()) {
             (Some(IdempotencyKey { key, .. }), Some(signature)) => {
                 Command::Signed { origin, epoch, idempotency_key: key, txn, signature }
             }

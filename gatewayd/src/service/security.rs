@@ -9,7 +9,8 @@ use mareedb_ipc::file_broker::{
     AUDIT_FD, AUDIT_PROBLEM_FD, AuditProblem, CERTIFICATES_FD, Certificates, SharedValue, inherited,
 };
 use mareedb_ipc::world::wall_ms;
-use mareedb_ipc::{DaemonError, ExitCode, planted};
+use mareedb_ipc::{DaemonError, ExitCode};
+use mareedb_planted::planted;
 use mareedb_tls::{Expiring, Validity};
 use std::sync::Arc;
 use std::time::Duration;
@@ -108,7 +109,8 @@ pub(crate) fn start(router: Arc<Router>) -> Result<(), DaemonError> {
 async fn warn_if_open(router: Arc<Router>) {
     router.access.wait_for_policy(ReadConsistency::Linearizable).await;
     router.access.wait_for_policy(ReadConsistency::Local).await;
-    if status(&router).is_open && !planted("no-warning") {
+    planted!(NoWarning => return);
+    if status(&router).is_open {
         tracing::warn!(
             "anyone who can reach this node's ports can read and write all keys; see docs/users.md to require \
              authentication"

@@ -10,7 +10,7 @@ use crate::limits::rate::{RateLimit, network};
 use mareedb_api::ApiError;
 use mareedb_config::{Config, TlsMode};
 use mareedb_ipc::file_broker::Certificates;
-use mareedb_ipc::planted;
+use mareedb_planted::planted;
 use mareedb_tls::rustls::pki_types::ServerName;
 use mareedb_tls::rustls::server::Acceptor;
 use mareedb_tls::{Certificate, Kind, NodeTls, PEER_PROTOCOL, PemError, PemFile};
@@ -226,7 +226,8 @@ impl Tls {
             Ok(bytes) => bytes == 0,
             Err(error) => error.kind() != io::ErrorKind::WouldBlock,
         };
-        if is_closed && !planted("abandoned-handshake-continued") {
+        planted!(AbandonedHandshakeContinued => return Ok(()));
+        if is_closed {
             self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
             return Err(io::ErrorKind::ConnectionAborted.into());
         }

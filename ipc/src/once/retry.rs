@@ -1,8 +1,8 @@
 //! Decides how a write is retried, and what its client may be told if it fails (ONCE-1).
 
-use crate::planted;
 use crate::wire::stable::command::Outcome;
 use crate::wire::stable::forwarded::ConsensusError;
+use mareedb_planted::planted;
 
 /// The state of a write that has no outcome yet. `R` is its request, which has a group and a sequence number.
 #[derive(Debug, PartialEq, Eq)]
@@ -93,12 +93,8 @@ impl<R> WriteState<R> {
     /// Returns the failure if it must not be retried.
     pub fn after(self, attempt: Attempt) -> Result<WriteState<R>, Failure> {
         use WriteState::{NotProposed, Uncertain, Unnumbered};
-        if planted("uncertainty-forgotten") && attempt == Attempt::Rejected {
-            return Err(Failure::NotApplied);
-        }
-        if planted("retry-renumbered") && attempt == Attempt::Unanswered {
-            return Ok(Unnumbered);
-        }
+        planted!(UncertaintyForgotten if attempt == Attempt::Rejected => return Err(Failure::NotApplied));
+        planted!(RetryRenumbered if attempt == Attempt::Unanswered => return Ok(Unnumbered));
         match (self, attempt) {
             (state, Attempt::NotProposed) => Ok(state),
             // A rejection does not rule out that an earlier attempt takes effect.

@@ -5,6 +5,7 @@ use super::partition::{PartitionSettings, PartitionView};
 use super::stable::hello::{NodeIdentity, Reason};
 use super::stable::log::KeyRange;
 use super::{GroupId, LogPosition, NodeId, ReplicaId};
+use mareedb_planted::planted;
 use serde::{Deserialize, Serialize};
 
 /// This node's view of the cluster. consensusd sends the full view on every change, and at least every 200 ms.
@@ -62,12 +63,14 @@ impl ClusterView {
     /// Returns whether the cluster may have reached a format level, which every node saves first (MEM-6). A lower
     /// `self.level` does not rule that out, because this node's metadata can be missing or outdated (MEM-11).
     pub fn may_have_level(&self, level: u32) -> bool {
-        self.level >= level || (self.saved_level >= level && !crate::planted("saved-level-ignored"))
+        planted!(SavedLevelIgnored => return self.level >= level);
+        self.level >= level || self.saved_level >= level
     }
 
     /// Returns whether the cluster is known to have no other member.
     pub fn is_alone(&self) -> bool {
-        self.members.len() <= 1 && (self.has_metadata || crate::planted("initial-member-is-alone"))
+        planted!(InitialMemberIsAlone => return self.members.len() <= 1);
+        self.members.len() <= 1 && self.has_metadata
     }
 
     /// Returns the member with the given id.

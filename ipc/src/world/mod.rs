@@ -1,257 +1,23 @@
-//! Clocks, randomness and failpoints, which a simulation can replace.
+//! Clocks and randomness, which a simulation can replace.
 //!
-//! Without the `simulation` feature, only the system implementations are compiled. With it, a thread can enable a
-//! failpoint and enter its own [`World`], which has virtual time and seeded randomness. Released servers are never
-//! built with the feature.
+//! Without the `simulation` feature, only the system implementations are compiled. With it, a thread can enter its own
+//! [`World`], which has virtual time and seeded randomness. Released servers are never built with the feature.
 
 #[cfg(feature = "simulation")]
 mod simulated;
 #[cfg(feature = "simulation")]
 pub use simulated::{
-    Timer, World, WorldGuard, clock, current, enter, failpoint, fill_random, is_simulated, now, plant, uptime_us,
-    wall_ms,
+    Timer, World, WorldGuard, clock, current, enter, fill_random, is_simulated, now, uptime_us, wall_ms,
 };
 
 #[cfg(not(feature = "simulation"))]
-pub use machine::{failpoint, fill_random, is_simulated, now, uptime_us, wall_ms};
+pub use machine::{fill_random, is_simulated, now, uptime_us, wall_ms};
 
 /// Whether this build supports simulation. This is always `false` in a released server.
 pub const SIMULATED: bool = cfg!(feature = "simulation");
 
-/// An injected bug. Each failpoint disables one safety rule, to show that tests detect the violation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Failpoint {
-    /// A restarted leader resumes without an election even though the tail of its log may be lost (RAFT-3).
-    RestoreAlways,
-    /// Linearizable reads rely on the leader lease instead of contacting a majority (RAFT-4).
-    LeaseReads,
-    /// A leader that was restored without an election uses the Raft library's read index (LIN-1).
-    RestoredReads,
-    /// A vote response is sent before the vote is durable (RAFT-1).
-    VoteNotAwaited,
-    /// An append is acknowledged before it is durable (RAFT-2).
-    AppendNotAwaited,
-    /// A log truncation is not applied on disk (RAFT-2).
-    TruncationIgnored,
-    /// The ring's head advances past operations that are not durable (LOG-1).
-    HeadBeforeDurable,
-    /// A redelivered operation is executed again even though recovery found it in the log (LOG-6).
-    RedeliveryTaken,
-    /// Uncommitted entries are applied (LIN-2).
-    ApplyBeyondCommit,
-    /// A retried command is applied a second time (ONCE-1).
-    RepeatsApplied,
-    /// A write that was routed with the wrong range epoch is applied.
-    EpochIgnored,
-    /// A read does not wait until its index is applied (LIN-1).
-    ReadsUnapplied,
-    /// The outcome of a command depends on the node's clock (DET-1).
-    ClockInApply,
-    /// A snapshot omits sessions and their outcomes (ONCE-1, DET-1).
-    SnapshotWithoutSessions,
-    /// Sessions and idempotency keys expire by the leader's wall clock (ONCE-1).
-    ExpiryByWallClock,
-    /// If storaged crashes while a replica is starting, entries that it had applied only in memory are not reapplied
-    /// (LIVE-4).
-    StartedUnapplied,
-    /// If storaged crashes while a replica is starting, entries are reapplied only up to the position in the Raft
-    /// metrics, which are still empty (LIVE-4).
-    StartedShown,
-    /// Responses to appends that predate a read count as confirmation of leadership (RAFT-4).
-    OldAnswersConfirm,
-    /// A leader renews its lease without responses from a majority (LIVE-5).
-    LeadsUnheard,
-    /// An append stream is closed, and its entries are resent, whenever a response is late (LIVE-6).
-    ImpatientAppends,
-    /// A command is proposed after its deadline (ONCE-2).
-    LateProposed,
-    /// Only the node that proposed the cluster initialises the logs of its groups (FORM-3).
-    FounderBegins,
-    /// A node started from a copy of a member's data directory is accepted as that member (MEM-1).
-    CopyCounts,
-    /// Frames from a node that has no metadata record are ignored (MEM-2).
-    StrangersRefused,
-    /// A voter change that another leader started is never completed (MEM-4).
-    JointStays,
-    /// An added node initialises its own logs (MEM-7).
-    JoinerBegins,
-    /// A node that has not reported its format level is assumed to support the newest one (MEM-6).
-    LevelAssumed,
-    /// A key's cache entry is not invalidated when a batch changes the key (SM-11).
-    RecentOutdated,
-    /// A range whose keys were deleted is still treated as empty after a write to it (SM-12).
-    GapsKept,
-    /// A value file is deleted before the tree that no longer references it is durable (SM-13).
-    ValuesEarly,
-    /// Compactions drop superseded versions that are still readable (SM-6).
-    HistoryEarly,
-    /// A quarantined replica continues to apply entries and serve reads (TL-4).
-    QuarantineServes,
-    /// A replica whose state came from another replica counts as a witness before a seal has confirmed it (TL-3).
-    CopiesOutvote,
-    /// A validator starts without its journal and signs the same height again (BFT-1).
-    JournalForgotten,
-    /// A vote is sent before it is durable in the journal (BFT-2).
-    SentBeforeDurable,
-    /// A starting validator does not query the others for its earlier votes (BFT-3).
-    NotAsked,
-    /// A snapshot is installed without verifying its root (BFT-6).
-    SnapshotBelieved,
-    /// A fetched block is accepted without a quorum of signatures (BFT-7).
-    CertificateBelieved,
-    /// A block's time is not compared with the validator's clock (BFT-8).
-    TimeBelieved,
-    /// A block's monotonic time is not compared with the actual elapsed time (BFT-22).
-    ElapsedUnchecked,
-    /// Validators vote for commands that cannot be decoded (BFT-9).
-    CommandsUnread,
-    /// A node may use the sessions of other nodes (BFT-10).
-    SessionsShared,
-    /// The fingerprint that a node claims for an idempotency key is not verified (BFT-11).
-    FingerprintBelieved,
-    /// A bundle may be included in any number of blocks, regardless of its age (BFT-12).
-    BundlesRepeated,
-    /// The signature of a bundle is not verified (BFT-13).
-    BundlesUnsigned,
-    /// Messages that a validator sends early are buffered without limit (BFT-14).
-    FloodKept,
-    /// A read does not wait for a quorum of responses (BFT-15).
-    ReadsAskFew,
-    /// A partition reads keys that a split has moved to another partition (PART-1).
-    ForeignKeysRead,
-    /// A partition writes keys that a split has moved to another partition (PART-1).
-    ForeignKeysWritten,
-    /// A partition accepts writes while it is being split (PART-2).
-    SplitUnfrozen,
-    /// A node uses one ticket for several batches of writes (PART-6).
-    TicketCached,
-    /// A leader ignores the revisions that it has closed when it stamps a write (PART-10).
-    FloorIgnored,
-    /// A split completes before a majority holds the child (PART-3).
-    SplitEndsEarly,
-    /// The child of a split does not inherit the idempotency keys (ONCE-1).
-    KeysNotInherited,
-    /// A node drops its replica as soon as the metadata record marks it as leaving (PART-5).
-    DropsUnconfirmed,
-    /// A sleeping follower does not wake when its leader stops reporting (LIVE-8).
-    SleepsUnheard,
-    /// A partition sleeps while one of its replicas waits for a seal (LIVE-9).
-    SleepsUnconfirmed,
-    /// The chain report of a node's previous replica counts for its new one (TL-3).
-    PreviousReportCounts,
-    /// A rejected seal proposal doubles the pause before the next one (LIVE-10).
-    RejectedSealsCount,
-    /// Metadata records are written without checking for concurrent changes (MEM-3).
-    RowsUncompared,
-    /// The voter set changes even though no majority of it could commit a write (MEM-5).
-    VotersUnready,
-    /// Membership changes are based on stale metadata records (MEM-8).
-    RowsOutdated,
-    /// Changes are read without checking the oldest retained revision (WATCH-1).
-    ChangesUnchecked,
-    /// Compactions drop changes that can still be requested (WATCH-2).
-    ChangesEarly,
-    /// A page of changes claims to reach the replica's newest revision (WATCH-3).
-    ProgressByClock,
-    /// A page that starts after the replica's newest revision moves the cursor back to that revision (WATCH-4).
-    CursorGoesBack,
-    /// A restore does not advance the clock or the oldest revision (WATCH-5).
-    RestoreKeepsClock,
-    /// A lease expires at its original deadline even though it was renewed (LEASE-1).
-    RenewalsIgnored,
-    /// A lock's key keeps its fencing token when it is overwritten without its lease (LEASE-7).
-    LockTokensKept,
-    /// Each new leader resets all leases to their full TTL (LEASE-2).
-    LeasesBeginAnew,
-    /// A lease can be renewed after the removal of its keys has started (LEASE-3).
-    EndingRenewed,
-    /// An etcd request consumes a revision even if it changes no key (ETCD-1).
-    EtcdRevisionsSkipped,
-    /// A rejected etcd request keeps the writes of its earlier steps (ETCD-2).
-    EtcdStepsKept,
-    /// The cached key counts ignore a deletion (SM-14).
-    CountsMissDeletion,
-    /// Garbage collection passes a revision from which a response is being streamed (ETCD-12).
-    HoldIgnored,
-    /// Several etcd leases end in one revision (ETCD-13).
-    LeasesShareRevision,
-    /// The events of the revision that was passed to Compact are dropped too (ETCD-3).
-    EtcdBoundaryDropped,
-    /// Any caller may use any etcd lease (ETCD-4).
-    EtcdLeasesShared,
-    /// The etcd group is treated as a partition of the native keys (ETCD-8).
-    EtcdGroupSplit,
-}
-
-impl Failpoint {
-    /// The failpoints that the simulation detects. The others need a specific order of events and are covered by tests
-    /// in consensusd and storaged.
-    pub const ALL: [Failpoint; 59] = [
-        Failpoint::RestoreAlways,
-        Failpoint::LeaseReads,
-        Failpoint::RestoredReads,
-        Failpoint::VoteNotAwaited,
-        Failpoint::AppendNotAwaited,
-        Failpoint::TruncationIgnored,
-        Failpoint::HeadBeforeDurable,
-        Failpoint::RedeliveryTaken,
-        Failpoint::ApplyBeyondCommit,
-        Failpoint::RepeatsApplied,
-        Failpoint::EpochIgnored,
-        Failpoint::ReadsUnapplied,
-        Failpoint::ClockInApply,
-        Failpoint::SnapshotWithoutSessions,
-        Failpoint::ExpiryByWallClock,
-        Failpoint::StartedUnapplied,
-        Failpoint::StartedShown,
-        Failpoint::OldAnswersConfirm,
-        Failpoint::LeadsUnheard,
-        Failpoint::ImpatientAppends,
-        Failpoint::LateProposed,
-        Failpoint::FounderBegins,
-        Failpoint::CopyCounts,
-        Failpoint::StrangersRefused,
-        Failpoint::JointStays,
-        Failpoint::JoinerBegins,
-        Failpoint::LevelAssumed,
-        Failpoint::RecentOutdated,
-        Failpoint::GapsKept,
-        Failpoint::ValuesEarly,
-        Failpoint::HistoryEarly,
-        Failpoint::QuarantineServes,
-        Failpoint::CopiesOutvote,
-        Failpoint::JournalForgotten,
-        Failpoint::SentBeforeDurable,
-        Failpoint::NotAsked,
-        Failpoint::SnapshotBelieved,
-        Failpoint::CertificateBelieved,
-        Failpoint::TimeBelieved,
-        Failpoint::ElapsedUnchecked,
-        Failpoint::CommandsUnread,
-        Failpoint::SessionsShared,
-        Failpoint::FingerprintBelieved,
-        Failpoint::BundlesRepeated,
-        Failpoint::BundlesUnsigned,
-        Failpoint::FloodKept,
-        Failpoint::ReadsAskFew,
-        Failpoint::ForeignKeysRead,
-        Failpoint::ForeignKeysWritten,
-        Failpoint::SplitUnfrozen,
-        Failpoint::TicketCached,
-        Failpoint::FloorIgnored,
-        Failpoint::SplitEndsEarly,
-        Failpoint::KeysNotInherited,
-        Failpoint::DropsUnconfirmed,
-        Failpoint::SleepsUnheard,
-        Failpoint::SleepsUnconfirmed,
-        Failpoint::PreviousReportCounts,
-        Failpoint::RejectedSealsCount,
-    ];
-}
-
 mod machine {
     #![cfg_attr(feature = "simulation", allow(dead_code, reason = "the simulation replaces some of these"))]
-    use super::Failpoint;
     use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
     /// Returns the current monotonic time.
@@ -289,12 +55,6 @@ mod machine {
     /// Returns whether this thread is in a simulated world, which is never the case without the `simulation` feature.
     #[inline]
     pub const fn is_simulated() -> bool {
-        false
-    }
-
-    /// Returns whether a failpoint is enabled, which is never the case without the `simulation` feature.
-    #[inline]
-    pub const fn failpoint(_: Failpoint) -> bool {
         false
     }
 }

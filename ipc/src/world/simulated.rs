@@ -1,7 +1,7 @@
 //! Dispatches to the simulated world that the current thread has entered, or else to the system.
 
-use super::{Failpoint, machine};
-use std::cell::{Cell, RefCell};
+use super::machine;
+use std::cell::RefCell;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -31,7 +31,6 @@ pub trait World {
 
 thread_local! {
     static WORLD: RefCell<Option<Rc<dyn World>>> = const { RefCell::new(None) };
-    static PLANTED: Cell<Option<Failpoint>> = const { Cell::new(None) };
 }
 
 /// A guard that makes the thread leave its simulated world when dropped.
@@ -90,16 +89,6 @@ pub fn fill_random(bytes: &mut [u8]) {
         Some(world) => world.fill_random(bytes),
         None => machine::fill_random(bytes),
     }
-}
-
-/// Sets or clears this thread's single active failpoint.
-pub fn plant(fault: Option<Failpoint>) {
-    PLANTED.set(fault);
-}
-
-/// Returns whether a failpoint is enabled on this thread.
-pub fn failpoint(fault: Failpoint) -> bool {
-    PLANTED.get() == Some(fault)
 }
 
 /// A future that completes at a given simulated time.

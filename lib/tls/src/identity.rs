@@ -1,7 +1,7 @@
 //! Certificate identities. A URI among the subject alternative names identifies a node or user of one cluster.
 
 use crate::Validity;
-use crate::planted;
+use mareedb_planted::planted;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use std::fmt::{self, Write};
 use std::time::Duration;
@@ -109,7 +109,9 @@ impl Certificate {
 
     /// Returns the SHA-256 of every encoding. SEC-7: the certificate is rejected if any of them is revoked.
     pub fn fingerprints(&self) -> impl Iterator<Item = &String> {
-        std::iter::once(&self.fingerprint).chain(self.other_fingerprints.iter().filter(|_| !planted("one-encoding")))
+        let others = self.other_fingerprints.iter();
+        planted!(OneEncoding => let others = [].iter());
+        std::iter::once(&self.fingerprint).chain(others)
     }
 
     pub(crate) fn validity(&self) -> Validity {

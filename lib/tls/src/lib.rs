@@ -20,17 +20,13 @@ pub use node::{Expiring, GRACE_S, NodeTls, PEER_PROTOCOL};
 pub use pem_file::{FILE_BYTES_MAX, PemError, PemFile};
 pub use rustls;
 
+use mareedb_planted::planted;
 use rustls::ClientConnection;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateDer;
 use rustls::{AlertDescription, CertificateError, ClientConfig, Error, RootCertStore};
 use std::io::{self, Read, Write};
 use std::sync::Arc;
-
-/// Returns whether a fault of tests/planted-faults.txt is enabled, which only this crate's unit tests can do.
-fn planted(fault: &str) -> bool {
-    cfg!(test) && std::env::var("MAREEDB_PLANTED").is_ok_and(|name| name == fault)
-}
 
 /// Returns the crypto provider. It is always passed explicitly, because rustls has no default if a program links two.
 #[expect(deprecated, reason = "ring has no post-quantum key exchange: docs/adr/0043")]
@@ -75,7 +71,10 @@ pub fn server_certificates(stream: &mut (impl Read + Write), host: &str) -> io::
 fn roots(authorities: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>, PemError> {
     let mut roots = RootCertStore::empty();
     match roots.add_parsable_certificates(authorities.iter().cloned()) {
-        (0, _) if !planted("ca-optional") => Err(PemError::NoAuthority),
+        (0, _) => {
+            planted!(CaOptional => return Ok(Arc::new(roots)));
+            Err(PemError::NoAuthority)
+        }
         _ => Ok(Arc::new(roots)),
     }
 }

@@ -2,9 +2,9 @@
 
 use crate::chain::Authorities;
 use crate::pem_file::pem_error;
-use crate::planted;
 use crate::verify::NodeVerifier;
 use crate::{Certificate, Kind, PemError, PemFile, Validity, provider};
+use mareedb_planted::planted;
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
@@ -150,7 +150,7 @@ impl NodeTls {
     pub fn client_certificate(&self, chain: &[CertificateDer<'_>]) -> Option<Certificate> {
         let mut certificate = Certificate::read(chain.first()?)?;
         let first = self.verifier.authorities.first_to_expire(chain, KeyUsage::client_auth());
-        let first = if planted("ca-expiry-ignored") { Some(certificate.validity()) } else { first };
+        planted!(CaExpiryIgnored => let first = Some(certificate.validity()));
         certificate.expires_unix_s = first.map_or(0, |first| first.until_unix_s);
         Some(certificate)
     }

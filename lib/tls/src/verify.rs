@@ -1,8 +1,8 @@
 //! Verifies a peer on either side of a connection by the identity in its certificate, never by its address.
 
 use crate::chain::Authorities;
-use crate::planted;
 use crate::{Certificate, GRACE_S, Kind, PemError, provider};
+use mareedb_planted::planted;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::WebPkiSupportedAlgorithms;
@@ -49,8 +49,9 @@ impl NodeVerifier {
             // SEC-8: node certificates are issued together, so without a grace period the whole cluster would fail on
             // the same day.
             Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. }))
-                if now.as_secs().saturating_sub(not_after.as_secs()) <= GRACE_S && !planted("no-grace-period") =>
+                if now.as_secs().saturating_sub(not_after.as_secs()) <= GRACE_S =>
             {
+                planted!(NoGracePeriod => return verify_at(now));
                 verify_at(not_after)
             }
             verified => verified,
@@ -64,9 +65,10 @@ impl NodeVerifier {
             let not_after = UnixTime::since_unix_epoch(Duration::from_secs(until_unix_s));
             return Err(CertificateError::ExpiredContext { time: now, not_after }.into());
         }
+        planted!(AnyIdentity if Certificate::read(end_entity).is_some() => return Ok(verified));
         // SEC-4: check the identity, because the CA also signs for users and possibly for other clusters.
         match Certificate::read(end_entity) {
-            Some(it) if it.name_of(Kind::Node, &self.cluster).is_some() || planted("any-identity") => Ok(verified),
+            Some(it) if it.name_of(Kind::Node, &self.cluster).is_some() => Ok(verified),
             _ => Err(CertificateError::ApplicationVerificationFailure.into()),
         }
     }

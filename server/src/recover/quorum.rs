@@ -4,7 +4,7 @@
 //! or has no quorum in this cluster. Every other result is reported as unknown.
 
 use mareedb_config::host_of;
-use mareedb_ipc::planted;
+use mareedb_planted::planted;
 use mareedb_tls::rustls::pki_types::ServerName;
 use mareedb_tls::rustls::{ClientConfig, ClientConnection, StreamOwned};
 use serde_json::Value;
@@ -169,10 +169,10 @@ impl OtherMembers {
             });
             let mut unknown = Vec::new();
             for (addr, probe) in &probes {
+                planted!(SilentMemberLost if matches!(probe, Probe::Failed(_)) => continue);
                 match probe {
                     Probe::Serving(name) => return Quorum::Serving(name.clone()),
                     Probe::Undecided(reason) => unknown.push(format!("{addr}: {reason}")),
-                    Probe::Failed(_) if planted("silent-member-lost") => {}
                     Probe::Failed(error) => unknown.push(format!("{addr}: {error}")),
                     Probe::Refused | Probe::NoQuorum => {}
                 }

@@ -9,9 +9,9 @@
 //! The key is generated randomly when the log is created, and stays secret. Client values are stored verbatim in
 //! payloads, and the key ensures that they are never mistaken for a batch.
 
-use super::failpoint::{Failpoint, failpoint};
 use mareedb_ipc::wire::stable::log::{KeyRange, LogEntry, NodeRecord};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, ReplicaId, Vote, decode, encode_into};
+use mareedb_planted::planted;
 use serde::{Deserialize, Serialize};
 
 /// Alignment of batches, in bytes.
@@ -232,7 +232,9 @@ impl LogBatch {
         let len = half(40) as usize;
         let end = HEADER_BYTES.checked_add(len)?;
         let payload = bytes.get(HEADER_BYTES..end)?;
-        if checksum(&header[..CRC_AT], &key.to_le_bytes(), payload) != half(CRC_AT) && !failpoint(Failpoint::Checksum) {
+        let is_intact = checksum(&header[..CRC_AT], &key.to_le_bytes(), payload) == half(CRC_AT);
+        planted!(ChecksumIgnored => let is_intact = true);
+        if !is_intact {
             return None;
         }
         let (segment, lsn) = (word(8), word(16));

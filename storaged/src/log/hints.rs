@@ -6,12 +6,12 @@
 //! Invariant LOG-12: only durable batches get a hint.
 
 use super::batch::{Change, LogBatch, Record};
-use super::failpoint::{Failpoint, failpoint};
 use super::index::{Index, Location, Slot, entry_bytes};
 use crate::io::Disk;
 use bytes::Buf;
 use mareedb_ipc::wire::stable::log::LogEntry;
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, decode, encode};
+use mareedb_planted::planted;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -103,7 +103,8 @@ impl PendingHints {
         self.0.drain(..self.0.partition_point(|hint| hint.location.segment < oldest_segment));
         let first = self.0.front()?.location;
         // LOG-12
-        let durable = if failpoint(Failpoint::HintEarly) { u64::MAX } else { durable.saturating_sub(UNHINTED_BATCHES) };
+        let durable = durable.saturating_sub(UNHINTED_BATCHES);
+        planted!(HintEarly => let durable = u64::MAX);
         let count = self.0.partition_point(|it| it.location.segment == first.segment && it.location.lsn <= durable);
         let bytes = self.0[count.checked_sub(1)?].location.end() - first.offset;
         (first.segment < open || bytes >= bytes_min)

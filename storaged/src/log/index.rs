@@ -1,10 +1,10 @@
 //! The log's in-memory index, which holds each group's metadata and each entry's location on disk.
 
 use super::batch::{Change, Checkpoint, GroupCheckpoint, Record};
-use super::failpoint::{Failpoint, failpoint};
 use super::live_bytes::LiveBytes;
 use mareedb_ipc::wire::stable::log::{KeyRange, LogEntry, NodeRecord};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, ReplicaId, Vote};
+use mareedb_planted::planted;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -326,7 +326,9 @@ impl Index {
             let slot = self.groups.get_mut(&group).and_then(|state| state.entries.get_mut(&index));
             if let Some(slot) = slot {
                 // LOG-8
-                if slot.location.lsn > self.durable && !failpoint(Failpoint::Evicted) {
+                let is_durable = slot.location.lsn <= self.durable;
+                planted!(EvictedEarly => let is_durable = true);
+                if !is_durable {
                     break;
                 }
                 slot.cached = None;

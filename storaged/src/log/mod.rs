@@ -18,7 +18,6 @@
 //! about state machines, or about which entries may be purged.
 
 pub mod batch;
-pub(crate) mod failpoint;
 mod hints;
 pub mod index;
 mod live_bytes;
@@ -31,11 +30,11 @@ pub use read::Plan;
 
 use crate::io::Disk;
 use batch::{LogBatch, Record};
-use failpoint::{Failpoint, failpoint};
 use hints::{Chunk, Hint, PendingHints};
 use index::{Index, Location};
 use mareedb_ipc::wire::stable::log::LogEntry;
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId};
+use mareedb_planted::planted;
 use read::Pins;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -244,8 +243,8 @@ impl Log {
         let number = self.next_number;
         self.next_number += 1;
         // LOG-7: a pinned file must not be recycled. Only the oldest file is eligible, so that the rest have no gap.
-        let usable =
-            self.spare.front().is_some_and(|oldest| !self.pins.is_pinned(*oldest) || failpoint(Failpoint::Pinned));
+        let usable = self.spare.front().is_some_and(|oldest| !self.pins.is_pinned(*oldest));
+        planted!(PinnedRecycled => let usable = true);
         let from = if usable { self.spare.pop_front() } else { None };
         self.next = NextSegment::Requested(number, from);
         self.next_bytes = bytes;
@@ -372,9 +371,7 @@ impl Log {
     /// Reports that a batch is on disk, and returns the LSN up to which the log is now durable (LOG-1).
     pub fn written(&mut self, lsn: u64) -> u64 {
         self.written.insert(lsn);
-        if failpoint(Failpoint::Prefix) {
-            self.durable = self.durable.max(lsn);
-        }
+        planted!(GapAcknowledged => self.durable = self.durable.max(lsn));
         while self.written.remove(&(self.durable + 1)) {
             self.durable += 1;
         }
@@ -395,7 +392,8 @@ impl Log {
                 _ => self.issued(),
             };
             self.obsolete = Some((oldest, since));
-            if self.durable < since && !failpoint(Failpoint::Unneeded) {
+            planted!(RecycledEarly => let since = 0);
+            if self.durable < since {
                 return;
             }
             self.segments.remove(0);

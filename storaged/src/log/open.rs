@@ -4,12 +4,12 @@
 //! an incomplete log is left unchanged.
 
 use super::batch::BLOCK;
-use super::failpoint::{Failpoint, failpoint};
 use super::index::Index;
 use super::recover::{LogError, recover};
 use super::{Log, LogOptions, NextSegment};
 use crate::disk_error::is_full;
 use crate::io::Disk;
+use mareedb_planted::planted;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
@@ -163,9 +163,11 @@ impl Unsealed {
             }
         }
         if let Some(write) = log.begin_segment() {
-            if !failpoint(Failpoint::Seal) {
-                disk.write(write.location.segment, write.location.offset, &write.bytes)?;
-            }
+            let mut seal = || {
+                planted!(LogUnsealed => return Ok(()));
+                disk.write(write.location.segment, write.location.offset, &write.bytes)
+            };
+            seal()?;
             log.written(write.lsn);
         }
         for segment in leftover {

@@ -12,10 +12,10 @@
 //! provided that no entry is missing at the end (LOG-11).
 
 use super::batch::{self, BLOCK, Decoded, LogBatch};
-use super::failpoint::{Failpoint, failpoint};
 use super::hints::{Hint, PendingHints, StoredHints};
 use super::index::{Index, Location};
 use crate::io::Disk;
+use mareedb_planted::planted;
 use std::io;
 
 /// Maximum size of the read buffer.
@@ -183,9 +183,9 @@ pub fn recover(
         return Err(LogError::damaged(segment, end, message));
     }
     // Check for missing entries last, because an unreadable end of the log may have purged them.
-    if let Some((group, index)) = recovered.index.first_hole()
-        && !failpoint(Failpoint::Hole)
-    {
+    let hole = recovered.index.first_hole();
+    planted!(HoleIgnored => let hole = None);
+    if let Some((group, index)) = hole {
         let first = recovered.segments.first().copied().unwrap_or(segment);
         let message = format!("entry {index} of {group} is missing");
         return Err(gap_error.unwrap_or_else(|| LogError::damaged(first, 0, message)));
@@ -253,9 +253,7 @@ impl Replay {
     /// Discards everything that was read before a gap. Whether the gap means leftover segments (LOG-11) or corruption
     /// is known only after the whole log has been read.
     fn restart_after_gap(&mut self, error: LogError, recovered: &mut Recovered) -> Result<(), LogError> {
-        if failpoint(Failpoint::LeftOver) {
-            return Err(error);
-        }
+        planted!(LeftoversRejected => return Err(error));
         recovered.index = empty(self.cache_bytes_max);
         recovered.leftover.extend(&recovered.segments);
         recovered.spare.append(&mut recovered.segments);
@@ -312,9 +310,10 @@ impl Replay {
         recovered.discarded = trailing_batches.end.saturating_sub(end);
         self.apply(last, u64::MAX, recovered)?;
         let expected_lsn = recovered.next_lsn;
+        planted!(DurableLsnIgnored => return Ok(self.gap_error));
         // LOG-3
         let durable = self.durable.max(trailing_batches.durable.unwrap_or(0));
-        if durable >= expected_lsn && !failpoint(Failpoint::Confirmed) {
+        if durable >= expected_lsn {
             let message = format!("batch {expected_lsn} cannot be read, but the log was durable up to batch {durable}");
             return Err(LogError::damaged(segment, end, message));
         }
@@ -360,10 +359,9 @@ impl<'a> SegmentReader<'a> {
     fn batch(&mut self, offset: u64) -> io::Result<Decoded> {
         let key = self.key;
         let peeked = LogBatch::peek_header(self.at(offset, batch::HEADER_BYTES as u64)?, key);
+        planted!(StaleBatchAccepted => let peeked = peeked.map(|(_, bytes)| (self.segment, bytes)));
         match peeked {
-            Some((segment, bytes)) if segment == self.segment || failpoint(Failpoint::Segment) => {
-                Ok(LogBatch::decode(self.at(offset, bytes)?, key))
-            }
+            Some((segment, bytes)) if segment == self.segment => Ok(LogBatch::decode(self.at(offset, bytes)?, key)),
             _ => Ok(Decoded::Nothing),
         }
     }
@@ -375,12 +373,15 @@ fn scan(source: &mut SegmentReader, hinted: Vec<Hint>) -> Result<Scanned, LogErr
     let mut batches: Vec<(LogBatch, Location)> = Vec::new();
     let last_hinted = hinted.last().map(|hint| hint.location);
     let mut at = last_hinted.map_or(0, Location::end);
+    let is_own = |batch: &LogBatch| {
+        planted!(StaleBatchAccepted => return true);
+        batch.segment == segment
+    };
     loop {
         let expected_lsn = batches.last().map(|(_, location)| *location).or(last_hinted).map(|last| last.lsn + 1);
         match source.batch(at)? {
             Decoded::Batch(batch, len)
-                if (batch.segment == segment || failpoint(Failpoint::Segment))
-                    && expected_lsn.is_none_or(|expected_lsn| batch.lsn == expected_lsn) =>
+                if is_own(&batch) && expected_lsn.is_none_or(|expected_lsn| batch.lsn == expected_lsn) =>
             {
                 if batch.lsn == u64::MAX {
                     let message = "the batch sequence number overflows".to_owned();

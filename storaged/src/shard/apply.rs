@@ -10,7 +10,8 @@ use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::stable::log::{LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{GroupId, LogPosition};
-use mareedb_ipc::world::{Failpoint, failpoint, is_simulated};
+use mareedb_ipc::world::is_simulated;
+use mareedb_planted::planted;
 use std::time::Duration;
 
 /// Multiple of `storage.unflushed_bytes_max` above which the apply thread blocks on a flush.
@@ -143,10 +144,9 @@ fn apply_entries(
     let applied = shared.store.applied(group);
     let applied = applied.and_then(|meta| meta.last_applied);
     let next = applied.map_or(0, |at| at.index + 1);
-    let upto = match shared.log.lock().index.groups.get(&group) {
-        Some(state) if failpoint(Failpoint::ApplyBeyondCommit) => state.last.unwrap_or(upto),
-        _ => upto,
-    };
+    planted!(ApplyBeyondCommit => let upto = {
+        shared.log.lock().index.groups.get(&group).and_then(|state| state.last).unwrap_or(upto)
+    });
     let mut from = next.min(results_from);
     let mut outcomes = Vec::new();
     let (mut bytes, max_bytes) = (RESPONSE_EXTRA_BYTES, shared.responder.message_max());

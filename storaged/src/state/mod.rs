@@ -22,7 +22,6 @@ mod apply;
 mod chain;
 mod engine;
 mod error;
-mod failpoint;
 mod keys;
 mod manifest;
 mod options;

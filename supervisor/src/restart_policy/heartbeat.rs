@@ -5,7 +5,7 @@
 //! long, and would have the work of a restart to do as well. A heartbeat proves only that the main loop is running.
 
 use super::Millis;
-use mareedb_ipc::planted;
+use mareedb_planted::planted;
 
 /// Heartbeat timeouts after which a daemon is considered hung.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +59,9 @@ impl Heartbeats {
         let silent_ms = self.silent_for_ms(limits.tick_ms);
         let limit_ms = if self.has_heartbeat && serving { limits.serving_ms } else { limits.starting_ms };
         let was_starved = self.starved_ms >= limit_ms;
-        if silent_ms >= limit_ms / 2 && !planted("starved-is-hung") {
+        let is_overdue = silent_ms >= limit_ms / 2;
+        planted!(StarvedIsHung => let is_overdue = false);
+        if is_overdue {
             self.starved_ms += limits.tick_ms * u64::from(waiting()) / 1_000;
         }
         if silent_ms >= (limit_ms + self.starved_ms).min(limits.starting_ms) {

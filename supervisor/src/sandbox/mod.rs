@@ -11,7 +11,8 @@ mod syscalls;
 pub use syscalls::filter_syscalls;
 
 use mareedb_config::Config;
-use mareedb_ipc::{Role, SandboxStatus, planted};
+use mareedb_ipc::{Role, SandboxStatus};
+use mareedb_planted::planted;
 use nix::errno::Errno;
 use nix::libc;
 use std::io;
@@ -60,10 +61,9 @@ impl Sandboxes {
     /// Builds the sandbox for one start of a daemon. Paths are resolved every time, because a system update may have
     /// replaced them.
     pub fn prepare(&self, role: Role, executable: BorrowedFd<'_>) -> io::Result<Sandbox> {
-        Ok(Sandbox {
-            ruleset: paths::ruleset(self, role, executable)?.filter(|_| !planted("paths-unrestricted")),
-            capabilities: if role == Role::Storage { STORAGE_CAPABILITIES } else { 0 },
-        })
+        let ruleset = paths::ruleset(self, role, executable)?;
+        planted!(PathsUnrestricted => let ruleset = None);
+        Ok(Sandbox { ruleset, capabilities: if role == Role::Storage { STORAGE_CAPABILITIES } else { 0 } })
     }
 }
 

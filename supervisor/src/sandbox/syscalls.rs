@@ -1,7 +1,7 @@
 //! Seccomp filters that restrict the system calls of each daemon.
 
 use mareedb_ipc::Role;
-use mareedb_ipc::planted;
+use mareedb_planted::planted;
 use nix::libc;
 use seccompiler::{
     BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
@@ -214,7 +214,7 @@ pub fn filter_syscalls(role: Role) -> Result<(), Box<dyn Error>> {
     if !has_seccomp() {
         return Ok(());
     }
-    let role = if role == Role::Consensus && planted("consensusd-has-network") { Role::Gateway } else { role };
+    planted!(ConsensusdHasNetwork if role == Role::Consensus => let role = Role::Gateway);
     // BOX-2: Only gatewayd may call `socket`.
     let sockets: &[i64] = if role == Role::Gateway { &[] } else { &[libc::SYS_socket] };
     let forbidden = program(any_arguments(&[FORBIDDEN, sockets]), SeccompAction::Allow, SeccompAction::KillProcess)?;
@@ -223,7 +223,9 @@ pub fn filter_syscalls(role: Role) -> Result<(), Box<dyn Error>> {
     let unknown = SeccompAction::Errno(libc::ENOSYS.cast_unsigned());
     apply_filter_all_threads(&forbidden)?;
     let mut otherwise = unknown.clone();
-    if std::env::var_os(STRICT).is_some() || planted("unlisted-call-kills") {
+    let is_strict = std::env::var_os(STRICT).is_some();
+    planted!(UnlistedCallKills => let is_strict = true);
+    if is_strict {
         apply_filter_all_threads(&program(any_arguments(&[&[libc::SYS_clone3]]), SeccompAction::Allow, unknown)?)?;
         allowed.insert(libc::SYS_clone3, Vec::new());
         otherwise = SeccompAction::KillProcess;

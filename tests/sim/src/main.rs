@@ -17,7 +17,6 @@ mod discovery;
 mod disk;
 mod early_loss;
 mod executor;
-mod failpoint;
 mod gateway;
 mod history_check;
 mod idle_partitions;
@@ -28,6 +27,7 @@ mod operator;
 mod panics;
 mod partitions;
 mod plan;
+mod planted;
 mod rebuilds;
 mod recorded;
 #[cfg(test)]
@@ -39,12 +39,12 @@ mod summary;
 mod tamper;
 mod trace;
 
-use crate::failpoint::{requires_bft, requires_partitions};
 use crate::plan::Plan;
+use crate::planted::{requires_bft, requires_partitions, simulated_faults};
 use crate::run::{Options, Report, run};
 use crate::summary::Summary;
 use clap::Parser;
-use mareedb_ipc::world::Failpoint;
+use mareedb_planted::Fault;
 use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -61,10 +61,10 @@ struct Arguments {
     /// 500 seeds that are likely to detect the fault.
     #[arg(long, value_parser = seeds)]
     seeds: Option<Range<u64>>,
-    /// Run seven-node clusters in BFT mode, with Byzantine nodes. Implied by a BFT failpoint.
+    /// Run seven-node clusters in BFT mode, with Byzantine nodes. Implied by a planted BFT fault.
     #[arg(long)]
     bft: bool,
-    /// Also split and move partitions. Implied by a partition failpoint.
+    /// Also split and move partitions. Implied by a planted partition fault.
     #[arg(long, conflicts_with = "bft")]
     partitions: bool,
     /// Like --partitions, but with the group of the etcd API.
@@ -101,7 +101,7 @@ struct Arguments {
 }
 
 impl Arguments {
-    fn options(&self, planted: Option<Failpoint>) -> Options {
+    fn options(&self, planted: Option<Fault>) -> Options {
         Options {
             planted,
             bft: self.bft || planted.is_some_and(requires_bft),
@@ -115,7 +115,7 @@ impl Arguments {
 }
 
 #[derive(Clone)]
-struct Planted(Vec<Failpoint>);
+struct Planted(Vec<Fault>);
 
 fn seeds(text: &str) -> Result<Range<u64>, String> {
     let number = |text: &str| text.parse::<u64>().map_err(|error| format!("{text}: {error}"));
@@ -127,14 +127,14 @@ fn seeds(text: &str) -> Result<Range<u64>, String> {
 }
 
 fn faults(text: &str) -> Result<Planted, String> {
-    let all = || Failpoint::ALL.into_iter();
+    let all = || simulated_faults().into_iter();
     if text == "all" {
         return Ok(Planted(all().collect()));
     }
     let named = |name: &str| {
         all()
             .find(|fault| format!("{fault:?}") == name)
-            .ok_or_else(|| format!("'{name}' is neither 'all' nor one of {:?}", Failpoint::ALL))
+            .ok_or_else(|| format!("'{name}' is neither 'all' nor one of {:?}", simulated_faults()))
     };
     text.split(',').map(named).collect::<Result<_, _>>().map(Planted)
 }
@@ -164,7 +164,7 @@ struct Shared {
 fn run_all(
     arguments: &Arguments,
     seeds: Range<u64>,
-    planted: Option<Failpoint>,
+    planted: Option<Fault>,
     wanted: &(dyn Fn(&Plan) -> bool + Sync),
     on_report: &(dyn Fn(&Report, &mut Summary) -> bool + Sync),
 ) -> Summary {

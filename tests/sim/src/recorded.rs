@@ -1,6 +1,6 @@
 //! Reads and updates `planted-seeds.txt`. Each line holds the name of a planted fault and a seed that detects it.
 
-use mareedb_ipc::world::Failpoint;
+use mareedb_planted::Fault;
 use std::collections::BTreeMap;
 use std::fs;
 
@@ -16,12 +16,12 @@ fn read() -> Result<BTreeMap<String, u64>, String> {
 }
 
 /// Returns the recorded seed of a fault, if it has one.
-pub fn seed_of(fault: Failpoint) -> Result<Option<u64>, String> {
+pub fn seed_of(fault: Fault) -> Result<Option<u64>, String> {
     Ok(read()?.remove(&format!("{fault:?}")))
 }
 
 /// Replaces the recorded seed of a fault.
-pub fn record(fault: Failpoint, seed: u64) -> Result<(), String> {
+pub fn record(fault: Fault, seed: u64) -> Result<(), String> {
     let mut seeds = read()?;
     seeds.insert(format!("{fault:?}"), seed);
     let text: String = seeds.iter().map(|(name, seed)| format!("{name} {seed}\n")).collect();
@@ -34,7 +34,7 @@ mod tests {
 
     #[test]
     fn every_planted_fault_has_a_recorded_seed() {
-        for fault in Failpoint::ALL {
+        for fault in crate::planted::simulated_faults() {
             let has_seed = seed_of(fault).unwrap().is_some();
             assert!(has_seed, "{fault:?} has no seed. Find one: ./test --sim --planted {fault:?} --record");
         }

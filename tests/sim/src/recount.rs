@@ -6,7 +6,8 @@ use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{Command, Op, Rules, SessionRef, Stamp, Txn, encode_command};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision};
-use mareedb_ipc::world::{self, Failpoint};
+use mareedb_ipc::world;
+use mareedb_planted::{Fault, plant};
 use mareedb_storaged::state::{Store, StoreOptions};
 use std::path::Path;
 
@@ -35,8 +36,8 @@ fn entry(index: u64, command: &Command) -> LogEntry {
 
 /// Copies a store that holds a session, an outcome and a key through a snapshot. Returns the result of recounting the
 /// copy, and whether the digests match.
-fn copied(planted: Option<Failpoint>) -> (Result<(), String>, bool) {
-    world::plant(planted);
+fn copied(planted: Option<Fault>) -> (Result<(), String>, bool) {
+    plant(planted);
     let _entered = world::enter(Executor::new(1, 1));
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let first = open(&dir.path().join("first"));
@@ -71,7 +72,7 @@ fn copied(planted: Option<Failpoint>) -> (Result<(), String>, bool) {
 fn det_1_a_recount_finds_a_missing_session() {
     let (recounted, same) = copied(None);
     assert!(recounted.is_ok() && same, "{recounted:?}");
-    let (recounted, same) = copied(Some(Failpoint::SnapshotWithoutSessions));
+    let (recounted, same) = copied(Some(Fault::SnapshotWithoutSessions));
     assert!(same, "the digests should match despite the missing session");
     assert!(recounted.is_err());
 }

@@ -10,7 +10,8 @@ use crate::plan::Plan;
 use crate::{bft, idle_partitions, nemesis, operator, panics, partitions, rebuilds, tamper, trace};
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::view::ClusterView;
-use mareedb_ipc::world::{self, Failpoint};
+use mareedb_ipc::world;
+use mareedb_planted::{Fault, plant};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -50,8 +51,8 @@ const DIR_PATH_BYTES: usize = 80;
 /// The options of a run, apart from its seed.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// The enabled failpoint, if any.
-    pub planted: Option<Failpoint>,
+    /// The planted fault, if any.
+    pub planted: Option<Fault>,
     /// Whether the cluster is in BFT mode.
     pub bft: bool,
     /// Whether partitions are split and moved.
@@ -141,7 +142,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
     panics::enable_capture();
     let plan = options.plan(seed);
     let dir = create_dir(options).expect("failed to create a temporary directory for the trees");
-    world::plant(options.planted);
+    plant(options.planted);
     let executor = Executor::new(seed, plan.machines());
     executor.cancel_by(options.cancelled.clone());
     if options.verbose {

@@ -1,12 +1,12 @@
 //! Searches for seeds that detect planted faults.
 
-use crate::failpoint::{can_detect, is_detected_by, is_likely_to_detect, symptoms};
 use crate::plan::Plan;
+use crate::planted::{can_detect, is_detected_by, is_likely_to_detect, symptoms};
 use crate::recorded;
 use crate::run::{Options, Report, run};
 use crate::summary::Summary;
 use crate::{Arguments, failure, run_all, unsuccessful};
-use mareedb_ipc::world::Failpoint;
+use mareedb_planted::Fault;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::process::ExitCode;
@@ -17,19 +17,19 @@ const RUNS_MAX: u64 = 500;
 /// Maximum number of plans to consider in a search without --seeds, in case no plan provokes the fault.
 const PLANS_MAX: u64 = 10_000_000;
 
-/// The state of a search for a run that detects a failpoint.
+/// The state of a search for a run that detects a planted fault.
 #[derive(Default)]
 struct Search {
-    /// The first seed that detected the failpoint, and the violation that it reported.
+    /// The first seed that detected the planted fault, and the violation that it reported.
     found: Option<(u64, String)>,
-    /// The number of runs with each other violation. The failpoint may have caused them, but they do not count as
+    /// The number of runs with each other violation. The planted fault may have caused them, but they do not count as
     /// detecting it.
     others: BTreeMap<&'static str, u64>,
 }
 
 impl Search {
     /// Adds the report of a run. Returns whether the search should continue.
-    fn add(&mut self, fault: Failpoint, report: &Report) -> bool {
+    fn add(&mut self, fault: Fault, report: &Report) -> bool {
         if let Some(violation) = &report.violation {
             if is_detected_by(fault, violation) {
                 // Keep only the first line, because a backtrace may follow a panic message.
@@ -45,7 +45,7 @@ impl Search {
 
 /// Runs seeds with a planted fault until one detects it. If `seeds` is `None`, runs the seeds that are likely to detect
 /// it.
-fn search(arguments: &Arguments, fault: Failpoint, seeds: Option<Range<u64>>) -> (Search, Summary) {
+fn search(arguments: &Arguments, fault: Fault, seeds: Option<Range<u64>>) -> (Search, Summary) {
     let is_single = seeds.as_ref().is_some_and(|seeds| seeds.end == seeds.start + 1);
     let prints_events = arguments.verbose || (!arguments.record && is_single);
     let is_open = seeds.is_none();
@@ -64,7 +64,7 @@ fn search(arguments: &Arguments, fault: Failpoint, seeds: Option<Range<u64>>) ->
 }
 
 /// Checks that the seed passes without the planted fault, so that its violation is not caused by a real bug.
-fn passes_unplanted(arguments: &Arguments, fault: Failpoint, seed: u64) -> Result<(), String> {
+fn passes_unplanted(arguments: &Arguments, fault: Fault, seed: u64) -> Result<(), String> {
     let options = Options { planted: None, ..arguments.options(Some(fault)) };
     match unsuccessful(&run(seed, &options), arguments.tail, options.mode_argument()) {
         None => Ok(()),
@@ -73,7 +73,7 @@ fn passes_unplanted(arguments: &Arguments, fault: Failpoint, seed: u64) -> Resul
 }
 
 /// Searches for one fault, prints the result, and returns whether a seed has detected it.
-fn find_one(arguments: &Arguments, fault: Failpoint) -> Result<bool, String> {
+fn find_one(arguments: &Arguments, fault: Fault) -> Result<bool, String> {
     if arguments.record
         && let Some(seed) = recorded::seed_of(fault)?
         && search(arguments, fault, Some(seed..seed + 1)).0.found.is_some()
@@ -96,7 +96,7 @@ fn find_one(arguments: &Arguments, fault: Failpoint) -> Result<bool, String> {
 }
 
 /// Searches for each of the faults. Fails if any of them is not detected.
-pub fn find(arguments: &Arguments, faults: &[Failpoint]) -> ExitCode {
+pub fn find(arguments: &Arguments, faults: &[Fault]) -> ExitCode {
     let mut code = ExitCode::SUCCESS;
     for fault in faults {
         match find_one(arguments, *fault) {
@@ -117,16 +117,16 @@ mod tests {
     use crate::checks::Violation;
 
     #[test]
-    fn a_failpoint_is_detected_only_by_its_symptoms() {
+    fn a_fault_is_detected_only_by_its_symptoms() {
         let report =
             |seed, id| Report { seed, violation: Some(Violation { id, message: String::new() }), ..Report::default() };
         let mut search = Search::default();
-        let mut continues = |report: &Report| search.add(Failpoint::ClockInApply, report);
+        let mut continues = |report: &Report| search.add(Fault::ClockInApply, report);
         assert!(continues(&Report::default()));
         assert!(continues(&report(1, "PANIC")));
         assert!(continues(&report(2, "LIVE")));
         assert!(!continues(&report(3, "DET-1")));
-        // Another thread may also detect the failpoint.
+        // Another thread may also detect the planted fault.
         assert!(!continues(&report(4, "DET-1")));
         assert_eq!(search.found, Some((3, "DET-1: ".to_owned())));
         assert_eq!(search.others, BTreeMap::from([("LIVE", 1), ("PANIC", 1)]));

@@ -1,6 +1,7 @@
 //! Checks docs/invariants.md and the lists that it links to against the code. Each invariant id must appear where it is
 //! enforced and in a test, and every id in the code must be documented.
 
+use mareedb_planted::Fault;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -9,8 +10,8 @@ const PAGE: &str = "docs/invariants.md";
 const LISTS: [&str; 3] = ["docs/formats/ring.md", "docs/formats/log.md", "docs/formats/state.md"];
 /// The names of files and folders that contain only test code.
 const TEST_NAMES: [&str; 5] = ["hostile", "model", "random", "testing", "tests"];
-/// The names of failpoint files. Failpoints break invariants, so their ids count as neither enforcement nor tests.
-const FAILPOINT_NAMES: [&str; 2] = ["failpoint", "world"];
+/// The file that declares the planted faults. They break invariants, so its ids count as neither enforcement nor tests.
+const FAULTS: &str = "lib/planted/src/faults.rs";
 
 /// A table row whose first cell contains invariant ids.
 struct Row {
@@ -69,7 +70,7 @@ impl Source {
         if any(&TEST_NAMES) {
             return ("", text);
         }
-        if any(&FAILPOINT_NAMES) {
+        if self.is(FAULTS) {
             return ("", "");
         }
         let tests = "#[cfg(test)]\nmod tests {";
@@ -158,6 +159,27 @@ fn each_invariant_id_appears_in_the_code_and_in_a_test() {
     assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
+/// Returns the fault whose name is the first word of `text`.
+fn leading_fault(text: &str) -> Option<Fault> {
+    text.split(|c: char| !c.is_ascii_alphanumeric()).next()?.parse().ok()
+}
+
+#[test]
+fn each_planted_fault_has_a_hook_and_each_hook_starts_its_line() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let (mut files, mut hooked) = (Vec::new(), BTreeSet::new());
+    sources(&root, &root, &mut files);
+    for file in files.iter().filter(|file| !file.path.starts_with("lib/planted/") && !file.is("repo/invariants.rs")) {
+        assert!(!file.text.contains("is_planted("), "{} must use the macro", file.path);
+        for (before, hook) in file.text.lines().filter_map(|line| line.split_once("planted!(")) {
+            assert!(before.trim().is_empty(), "{}: this hook must start its line: {hook}", file.path);
+            hooked.extend(leading_fault(hook));
+        }
+    }
+    let missing: Vec<&Fault> = Fault::ALL.iter().filter(|fault| !hooked.contains(*fault)).collect();
+    assert!(missing.is_empty(), "these faults have no hook: {missing:?}");
+}
+
 #[test]
 fn the_table_of_planted_faults_matches_the_code_and_covers_each_security_rule() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -167,8 +189,14 @@ fn the_table_of_planted_faults_matches_the_code_and_covers_each_security_rule() 
     let entries = table.lines().filter(|line| line.starts_with(char::is_uppercase));
     let entries: Vec<Vec<&str>> = entries.map(|line| line.split(' ').collect()).collect();
     let lines = || files.iter().flat_map(|file| file.text.lines());
-    let hooks: BTreeSet<&str> = lines().filter_map(|line| line.split_once("planted(\"")?.1.split('"').next()).collect();
-    assert_eq!(hooks, entries.iter().map(|entry| entry[1]).collect::<BTreeSet<_>>());
+    let listed: BTreeSet<Fault> = entries.iter().map(|entry| entry[1].parse().unwrap()).collect();
+    let tests =
+        files.iter().map(|file| if file.path.ends_with("_tests.rs") { file.text.as_str() } else { file.parts().1 });
+    let named: BTreeSet<Fault> =
+        tests.flat_map(|text| text.split("Fault::").skip(1)).filter_map(leading_fault).collect();
+    for fault in Fault::ALL {
+        assert!(listed.contains(fault) || named.contains(fault), "neither the table nor a test plants {fault:?}");
+    }
     let functions: Vec<&str> = lines().filter_map(|line| Some(line.split_once("fn ")?.1)).collect();
     for entry in entries.iter().filter(|entry| entry[2] != "chaos") {
         assert!(functions.iter().any(|name| name.starts_with(entry[3])), "the test does not exist: {entry:?}");

@@ -1,6 +1,6 @@
 //! Checks the rules of ARCHITECTURE.md: some libraries are confined to one folder, and links between pages are valid.
 
-use mareedb_ipc::planted;
+use mareedb_planted::planted;
 use mareedb_testbed::release::Release;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -91,8 +91,7 @@ fn the_licence_is_only_displayed() {
     for path in files(".rs") {
         let name = relative(&path);
         let text = std::fs::read_to_string(&path).expect("the source file should be readable");
-        let text =
-            if planted("router-reads-licence") && name.contains("router/") { text + "Licence::read" } else { text };
+        planted!(RouterReadsLicence if name.contains("router/") => let text = text + "Licence::read");
         let is_test = name.contains("/tests");
         if is_test || !server_folders.iter().any(|folder| name.starts_with(folder)) {
             continue;

@@ -13,7 +13,7 @@ use crate::gateway_replies::{Call, GatewayReplies};
 use crate::group::Proposal;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -123,7 +123,7 @@ impl Author {
             let proposal = self.take_waiting()?;
             let rejection = if command_bytes > block_capacity {
                 Some(too_large(proposal.command.len(), block_capacity.saturating_sub(overhead)))
-            } else if proposal.deadline.has_passed() && !failpoint(Failpoint::LateProposed) {
+            } else if is_late(&proposal) {
                 // ONCE-2
                 Some(ConsensusError::NotReady)
             } else {
@@ -187,10 +187,7 @@ impl Author {
 
     /// Rejects the commands whose deadline has passed, and returns the bundles to resend.
     pub(crate) fn tick(&mut self, now: u64) -> Vec<Bundle> {
-        while self
-            .waiting
-            .front()
-            .is_some_and(|first| first.deadline.has_passed() && !failpoint(Failpoint::LateProposed))
+        while self.waiting.front().is_some_and(is_late)
             && let Some(late) = self.take_waiting()
         {
             self.replies.proposed(late.call, Err(ConsensusError::NotReady));
@@ -222,4 +219,9 @@ fn rejected(rejection: ValidationError) -> ConsensusError {
             ConsensusError::Rejected(format!("the validators would reject {message}"))
         }
     }
+}
+
+fn is_late(proposal: &Proposal) -> bool {
+    planted!(LateProposed => return false);
+    proposal.deadline.has_passed()
 }

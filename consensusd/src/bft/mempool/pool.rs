@@ -5,7 +5,7 @@ use crate::bft::validation::is_eligible;
 use crate::bft_types::block::{BUNDLES_MAX, Body, Bundle, BundleHead, COMMANDS_MAX, SignedBundleHead, transfer_ms};
 use crate::bft_types::tip::Tip;
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 
 /// Block size at which a proposer stops adding bundles.
 const BLOCK_BYTES: usize = 1 << 20;
@@ -51,10 +51,9 @@ impl Pool {
         let (head, own) = (&signed.head, self.by_author(signed.head.author));
         let bytes: usize = own.clone().map(|bundle| bundle.body.0.len()).sum();
         let has_capacity = own.clone().count() < AUTHOR_BUNDLES_MAX && bytes < AUTHOR_BYTES_MAX;
+        planted!(FloodKept => let has_capacity = true);
         let is_pending = head.number > tip.last_bundle_number(head.author) && head.until_ms >= tip.time_ms;
-        is_pending
-            && (has_capacity || failpoint(Failpoint::FloodKept))
-            && own.into_iter().all(|bundle| bundle.signed.head.number != head.number)
+        is_pending && has_capacity && own.into_iter().all(|bundle| bundle.signed.head.number != head.number)
     }
 
     pub(crate) fn add(&mut self, bundle: Bundle, now: u64) {

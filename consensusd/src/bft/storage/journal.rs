@@ -12,7 +12,7 @@ use crate::bft_types::messages::Message;
 use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
 use mareedb_ipc::wire::storage::ToStorage;
 use mareedb_ipc::wire::{LogPosition, decode_record, encode};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
@@ -34,8 +34,8 @@ pub enum Entry {
 /// # Errors
 /// Returns an error if one of them cannot be decoded.
 pub(crate) fn entries_of(height: u64, entries: &[LogEntry]) -> Result<Vec<Entry>, String> {
-    let of_height =
-        entries.iter().filter(|entry| entry.position.term == height && !failpoint(Failpoint::JournalForgotten));
+    planted!(JournalForgotten => return Ok(Vec::new()));
+    let of_height = entries.iter().filter(|entry| entry.position.term == height);
     let decode = |entry: &LogEntry| match &entry.body {
         EntryBody::Normal(bytes) => decode_record(bytes).ok(),
         _ => None,
@@ -104,8 +104,8 @@ impl Journal {
 
     /// Returns the next message that is safe to send.
     pub(crate) fn release(&mut self, storage: &Storage) -> Option<(To, Message)> {
-        let is_releasable =
-            |(mark, ..): &mut (u64, To, Message)| storage.is_durable(*mark) || failpoint(Failpoint::SentBeforeDurable);
+        planted!(SentBeforeDurable => return self.held.pop_front().map(|(_, to, message)| (to, message)));
+        let is_releasable = |(mark, ..): &mut (u64, To, Message)| storage.is_durable(*mark);
         self.held.pop_front_if(is_releasable).map(|(_, to, message)| (to, message))
     }
 

@@ -6,10 +6,10 @@
 
 use super::ValidationError;
 use crate::bft_types::config::ClusterConfig;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{Op, Txn};
 use mareedb_ipc::wire::stable::expiry::KeyLifetime;
 use mareedb_ipc::wire::stable::restore::Record;
+use mareedb_planted::planted;
 
 /// Returns whether `[start, end)` contains keys with `prefix`.
 fn overlaps(start: &[u8], end: &[u8], prefix: &[u8]) -> bool {
@@ -51,7 +51,8 @@ pub(crate) fn check(config: &ClusterConfig, txn: &Txn, signer: Option<&[u8; 32]>
         return Err(ValidationError::Forbidden(reason.into()));
     }
     for (prefix, keys) in &config.guards {
-        let is_signed = signer.is_some_and(|signer| keys.contains(signer) || planted("any-signer"));
+        let is_signed = signer.is_some_and(|signer| keys.contains(signer));
+        planted!(AnySigner => let is_signed = signer.is_some());
         for op in txn.ops().filter(|op| may_write(op, prefix)) {
             let reason = match op {
                 Op::PutExpiring { lifetime: KeyLifetime::Lease(_), .. } => {

@@ -10,10 +10,9 @@ use crate::bft_types::config::ClusterConfig;
 use crate::bft_types::keys::{Keys, Purpose};
 use crate::bft_types::tip::{ELAPSED_MS_MAX, Tip};
 use bytes::Bytes;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{ClientSignature, Command, Op, SessionRef, Txn};
 use mareedb_ipc::wire::{NodeId, RandomId, decode_record};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use std::ops::RangeInclusive;
 
 /// Maximum number of outcomes that the state machine must retain for one session. It is twice a gateway's own limit.
@@ -52,8 +51,8 @@ fn require(condition: bool, violation: &'static str) -> Result<(), ValidationErr
 /// BFT-10: checks that `author` owns the session. Otherwise a Byzantine node could use the session's next sequence
 /// number, and the owner would receive that outcome.
 fn check_session(session: RandomId, author: NodeId) -> Result<(), ValidationError> {
-    let is_own = session.owner() == author || failpoint(Failpoint::SessionsShared);
-    require(is_own, "a command in a session owned by another node")
+    planted!(SessionsShared => return Ok(()));
+    require(session.owner() == author, "a command in a session owned by another node")
 }
 
 fn check_origin(origin: SessionRef, author: NodeId) -> Result<(), ValidationError> {
@@ -67,6 +66,7 @@ fn check_origin(origin: SessionRef, author: NodeId) -> Result<(), ValidationErro
 /// BFT-9: returns whether BFT mode has this operation. Validators of all releases must agree on that, so a new
 /// operation may be accepted only from a new format level on.
 fn is_supported(op: &Op) -> bool {
+    planted!(AnyOperation => return true);
     match op {
         Op::Put { .. }
         | Op::Delete { .. }
@@ -85,7 +85,7 @@ fn is_supported(op: &Op) -> bool {
         | Op::Restore(_)
         | Op::AbandonRestore => true,
         // BFT mode has neither partitions nor the etcd API, and release 0.2.0 cannot decode these operations.
-        Op::AdoptLease { .. } | Op::ExpireLeases { .. } | Op::Etcd(_) | Op::SharedLease(_) => planted("any-operation"),
+        Op::AdoptLease { .. } | Op::ExpireLeases { .. } | Op::Etcd(_) | Op::SharedLease(_) => false,
     }
 }
 
@@ -117,7 +117,10 @@ impl ValidationContext<'_> {
             }
             Ok(_) => Err(ValidationError::Malformed("a command that no gateway sends")),
             // BFT-9: once in the log, this command would put storaged in a crash loop on every node.
-            Err(_) => require(failpoint(Failpoint::CommandsUnread), "a command that cannot be decoded"),
+            Err(_) => {
+                planted!(CommandsUnread => return Ok(()));
+                Err(ValidationError::Malformed("a command that cannot be decoded"))
+            }
         }
     }
 
@@ -158,7 +161,8 @@ impl ValidationContext<'_> {
         let is_small = head.commands as usize <= BUNDLE_COMMANDS_MAX && head.bytes(body) <= block_capacity(self.config);
         require(is_small && head.commands > 0, "a bundle that is empty or too large")?;
         let is_signed = self.keys.is_signed(head.author, Purpose::Bundle, head, &signed.signature);
-        require(is_signed || failpoint(Failpoint::BundlesUnsigned), "a bundle that its author has not signed")?;
+        planted!(BundlesUnsigned => let is_signed = true);
+        require(is_signed, "a bundle that its author has not signed")?;
         let mut commands = body.commands();
         for _ in 0..head.commands {
             let command =
@@ -186,7 +190,8 @@ impl ValidationContext<'_> {
         let mut numbers = self.tip.numbers.clone();
         for (signed, body) in block.bundles() {
             let last = numbers.entry(signed.head.author).or_default();
-            let is_eligible = is_eligible(&signed.head, *last, header.time_ms) || failpoint(Failpoint::BundlesRepeated);
+            let is_eligible = is_eligible(&signed.head, *last, header.time_ms);
+            planted!(BundlesRepeated => let is_eligible = true);
             require(is_eligible, "a bundle that is repeated or outside its validity period")?;
             *last = signed.head.number;
             if !is_known(signed, body) {
@@ -217,10 +222,9 @@ impl ValidationContext<'_> {
             // BFT-20
             let content = (config.number, &approved.change);
             let is_valid = |node, signature| self.keys.is_signed(node, Purpose::Approval, &content, &signature);
-            require(
-                approved.approvals.are_quorum(config, is_valid) || planted("approvals-unchecked"),
-                "a configuration change that no quorum has approved",
-            )?;
+            let is_approved = approved.approvals.are_quorum(config, is_valid);
+            planted!(ApprovalsUnchecked => let is_approved = true);
+            require(is_approved, "a configuration change that no quorum has approved")?;
             require(config.with_change(&approved.change).is_ok(), "an invalid configuration change")?;
             require(header.bundles.is_empty(), "a block that has both a configuration change and commands")?;
         }
@@ -230,8 +234,9 @@ impl ValidationContext<'_> {
     /// BFT-8: returns whether a block's time is ahead of this node's clock. Such a block is deferred, not rejected,
     /// because the clock may catch up.
     pub fn is_early(&self, header: &Header, clock_ms: u64) -> bool {
+        planted!(TimeBelieved => return false);
         let latest = clock_ms.saturating_add(self.config.settings.clock_offset_ms);
-        header.time_ms > latest.max(self.tip.time_ms) && !failpoint(Failpoint::TimeBelieved)
+        header.time_ms > latest.max(self.tip.time_ms)
     }
 }
 

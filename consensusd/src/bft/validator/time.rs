@@ -5,8 +5,7 @@ use crate::bft::io::To;
 use crate::bft_types::block::Header;
 use crate::bft_types::messages::Message;
 use crate::rt;
-use mareedb_ipc::planted;
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 
 /// Interval at which the monotonic time limit is reported.
 const REPORT_MS: u64 = 500;
@@ -29,17 +28,17 @@ impl Validator {
     /// future.
     pub(super) fn is_early(&self, header: &Header) -> bool {
         let is_beyond_limit = header.monotonic_ms > Some(self.monotonic.report(rt::now()).limit_ms);
-        self.validation_context().is_early(header, self.io.clock.time_ms())
-            || is_beyond_limit && !failpoint(Failpoint::ElapsedUnchecked)
+        planted!(ElapsedUnchecked => let is_beyond_limit = false);
+        self.validation_context().is_early(header, self.io.clock.time_ms()) || is_beyond_limit
     }
 
     /// BFT-23: returns whether a new block omits time that had already passed when this node started the height. That
     /// bound never rises, so an honest proposer meets it in a later round at the latest.
     pub(super) fn is_stale(&self, header: &Header) -> bool {
+        planted!(StaleBlockAccepted => return false);
         // The time of a quorum falls back to that of the tip when most validators restart.
         let started_ms = self.height.as_ref().and_then(|height| height.started_ms).min(self.monotonic_time());
         header.monotonic_ms.is_some_and(|ms| Some(ms.saturating_add(STALE_MS)) < started_ms)
-            && !planted("stale-block-accepted")
     }
 
     /// Broadcasts this node's limit if a report is due.

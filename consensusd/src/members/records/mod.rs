@@ -14,7 +14,7 @@ use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Op, Txn};
 use mareedb_ipc::wire::stable::members::{AUDIT_RECORD_PREFIX, AuditRecord, ETCD_RECORD_KEY, POLICY_RECORD_KEY};
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, ReplicaId, WireError, decode_first, encode};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -264,9 +264,7 @@ impl Metadata {
         txn.success.extend(changed.map(|(group, record)| Op::Put { key: key(group), value: value(record) }));
         let gone = before.partitions.keys().filter(|group| !self.partitions.contains_key(group));
         txn.success.extend(gone.map(|group| Op::Delete { key: key(group) }));
-        if failpoint(Failpoint::RowsUncompared) {
-            txn.compare.clear();
-        }
+        planted!(RowsUncompared => txn.compare.clear());
         txn
     }
 
@@ -357,7 +355,7 @@ mod tests {
     use crate::members::testing::apply_txn;
     use crate::testing::formed;
     use mareedb_ipc::testing::hex;
-    use mareedb_ipc::world::plant;
+    use mareedb_planted::{Fault, plant};
     use proptest::prelude::*;
 
     fn written(metadata: &Metadata) -> BTreeMap<Bytes, Bytes> {
@@ -469,7 +467,7 @@ mod tests {
             after.nodes.get_mut(&NodeId(node)).unwrap().state = NodeState::Leaving;
             after.change(before)
         };
-        for planted in [None, Some(Failpoint::RowsUncompared)] {
+        for planted in [None, Some(Fault::RowsUncompared)] {
             plant(planted);
             let mut two = formed();
             two.members.truncate(2);

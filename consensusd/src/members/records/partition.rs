@@ -5,7 +5,7 @@ use crate::members::InitialCluster;
 use crate::messages::partition_report::PartitionReport;
 use bytes::Bytes;
 use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use serde::{Deserialize, Serialize};
 
 /// The `partition/GROUP` record.
@@ -111,7 +111,10 @@ impl PartitionRecord {
 impl Metadata {
     /// Returns the records of the partitions that hold native keys, which excludes the etcd group (ETCD-8).
     pub fn native_partitions(&self) -> impl Iterator<Item = (&GroupId, &PartitionRecord)> {
-        self.partitions.iter().filter(|(group, _)| !group.is_etcd() || failpoint(Failpoint::EtcdGroupSplit))
+        self.partitions.iter().filter(|(group, _)| {
+            planted!(EtcdGroupSplit => return true);
+            !group.is_etcd()
+        })
     }
 
     /// Whether the native keys have partition records. Until they do, the first partition has the meta group's members
@@ -129,12 +132,11 @@ impl Metadata {
     /// because it is reloaded after a restart.
     pub fn has_dropped(&self, group: GroupId, replica: ReplicaId) -> bool {
         let is_known = replica.0 & u64::from(u32::MAX) < u64::from(self.cluster.next_replica);
-        let has_left = |it: &ReplicaAssignment| it.role == Role::Leaving && failpoint(Failpoint::DropsUnconfirmed);
-        is_known
-            && self
-                .partitions
-                .get(&group)
-                .is_some_and(|record| record.replicas.iter().all(|it| it.id != replica || has_left(it)))
+        let is_assigned = |it: &ReplicaAssignment| {
+            planted!(DropsUnconfirmed if it.role == Role::Leaving => return false);
+            it.id == replica
+        };
+        is_known && self.partitions.get(&group).is_some_and(|record| !record.replicas.iter().any(is_assigned))
     }
 
     /// Returns the partition that is about to be split from `parent`.

@@ -4,7 +4,7 @@
 //! only in memory, because a later leader or process requests its tickets later, and therefore gets higher ones.
 
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,7 +45,8 @@ impl Floor {
     /// concurrent requests can get their tickets in any order.
     pub(in crate::replica) fn stamp(self: &Arc<Self>, ticket: Revision) -> StampedBatch {
         let mut state = self.state.lock();
-        let revision = if failpoint(Failpoint::FloorIgnored) { ticket } else { ticket.max(state.floor) };
+        let revision = ticket.max(state.floor);
+        planted!(FloorIgnored => let revision = ticket);
         state.floor = state.floor.max(revision);
         *state.in_flight.entry(revision).or_default() += 1;
         StampedBatch { revision, floor: self.clone() }
@@ -58,7 +59,8 @@ impl Floor {
             {
                 let mut state = self.state.lock();
                 state.floor = state.floor.max(revision);
-                if state.in_flight.range(..revision).next().is_none() || failpoint(Failpoint::FloorIgnored) {
+                planted!(FloorIgnored => return);
+                if state.in_flight.range(..revision).next().is_none() {
                     return;
                 }
             }

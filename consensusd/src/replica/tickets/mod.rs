@@ -17,7 +17,7 @@ use futures::future::{Either, select};
 use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::{ReplicaId, Revision};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -82,12 +82,14 @@ impl Tickets {
     /// Returns an error if no leader of the meta group responds within an election timeout.
     pub async fn take(&self, above: Revision) -> Result<Revision, ConsensusError> {
         self.exceed(above);
-        let last = Revision(self.shared.last.load(Ordering::Relaxed));
-        if failpoint(Failpoint::TicketCached) && (1..last.unix_ms() + 200).contains(&above.unix_ms()) {
-            return Ok(last);
-        }
+        planted!(TicketCached => {
+            let last = Revision(self.shared.last.load(Ordering::Relaxed));
+            if (1..last.unix_ms() + 200).contains(&above.unix_ms()) {
+                return Ok(last);
+            }
+        });
         let ticket = self.rounds.next().await?;
-        self.shared.last.store(ticket.0, Ordering::Relaxed);
+        planted!(TicketCached => self.shared.last.store(ticket.0, Ordering::Relaxed));
         Ok(ticket)
     }
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use http::{Request, Version};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::planted;
+use mareedb_planted::planted;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -208,8 +208,8 @@ where
             }
             return timer.as_mut().poll(context).map(|()| Some(Err(timed_out().to_status())));
         };
+        planted!(EarlyEndAccepted if frame.is_none() => return Poll::Ready(None));
         Poll::Ready(match frame {
-            None if planted("early-end-accepted") => None,
             None => (!self.is_complete()).then(|| Err(truncated("the stream ended early"))),
             Some(Err(error)) => Some(Err(truncated(error))),
             Some(Ok(frame)) => {

@@ -7,7 +7,7 @@ use super::capacity::ResponseCapacity;
 use super::client::{CLIENT, Connection};
 use crate::limits::memory::Budgets;
 use bytes::Bytes;
-use mareedb_ipc::planted;
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub(super) struct Pool {
 
 impl Pool {
     fn new(max: usize) -> Pool {
-        let max = if planted("streamed-memory-unlimited") { Semaphore::MAX_PERMITS } else { max };
+        planted!(StreamedMemoryUnlimited => let max = Semaphore::MAX_PERMITS);
         Pool { free: Arc::new(Semaphore::new(max)), max }
     }
 

@@ -18,13 +18,13 @@ use mareedb_api::v1::backup_record;
 use mareedb_api::v1::backup_record::Record as Message;
 use mareedb_api::v1::restore_request::Target;
 use mareedb_api::{ApiError, ErrorCode, v1};
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{Item, Op, OpResult};
 use mareedb_ipc::wire::stable::expiry::{Expiry, OnExpiry};
 use mareedb_ipc::wire::stable::local_query::{BackupPoint, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
 use mareedb_ipc::wire::{RandomId, Revision};
 use mareedb_ipc::world::wall_ms;
+use mareedb_planted::planted;
 use partitions::{Pins, RecentBackups};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -264,7 +264,9 @@ impl BackupService {
             let begin = RestoreStep { first: 0, records: Vec::new(), is_last: false, ..step };
             let started = self.write_restore_step(caller, &Op::Restore(Box::new(begin)), deadline).await;
             // Leave the policy alone if the restore is already complete.
-            if !started.map_err(step_error)?.whole && !planted("restore-omits-users") {
+            let is_complete = started.map_err(step_error)?.whole;
+            planted!(RestoreOmitsUsers => let is_complete = true);
+            if !is_complete {
                 self.auth.change_policy(caller, policy).await?;
             }
         }

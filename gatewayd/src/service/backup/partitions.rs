@@ -7,7 +7,6 @@ use crate::auth::ReadConsistency;
 use crate::router::{PartitionRef, local_query_error, outdated, unexpected_response};
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode, v1};
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{
     BackupPoint, LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse,
@@ -15,6 +14,7 @@ use mareedb_ipc::wire::stable::local_query::{
 use mareedb_ipc::wire::stable::restore::Record;
 use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId, RandomId, decode, encode};
 use mareedb_ipc::world::wall_ms;
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
@@ -162,8 +162,8 @@ impl BackupService {
         if has_etcd && !etcd_missing && self.includes_etcd(request.supports_etcd, deadline).await? {
             // LIN-1: storaged cannot check this pin against `revision`, so only the index excludes a replica that
             // has just restarted and is replaying its log.
-            let index = self.router.await_read_index(ETCD_GROUP, deadline).await?;
-            let min_index = if planted("etcd-pinned-early") { 0 } else { index };
+            let min_index = self.router.await_read_index(ETCD_GROUP, deadline).await?;
+            planted!(EtcdPinnedEarly => let min_index = 0);
             let part = pin(PartitionRef::etcd(), min_index).await.map_err(etcd::pin_error)?;
             etcd = Some(v1::EtcdMoment { revision: part.moment.revision.0, data_bytes: part.moment.data_bytes });
             parts.push(part);

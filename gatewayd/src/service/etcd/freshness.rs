@@ -6,12 +6,12 @@
 //! for the next start of the node.
 
 use super::{EtcdError, EtcdService};
-use crate::failpoint::{Failpoint, failpoint};
 use crate::router::ReadFrom;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::etcd::{PageQuery, Span};
 use mareedb_ipc::{Gauge, StatusPageReader, StatusPageWriter};
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -95,11 +95,10 @@ impl EtcdService {
         let probe = |from, until| Box::pin(self.router.read_etcd_page(&query, from, until));
         loop {
             if known.covered_events == known.events || !self.finds_leader().await {
+                planted!(ResponsesForgotten => return Ok(ReadFrom::Index(known.index)));
                 // Any index from a leader covers the responses from before the node started.
                 let covers_saved = known.covered_events > 0;
-                if (covers_saved && known.covered_revision >= known.revision)
-                    || failpoint(Failpoint::ResponsesForgotten)
-                {
+                if covers_saved && known.covered_revision >= known.revision {
                     return Ok(ReadFrom::Index(known.index));
                 }
                 let page = probe(ReadFrom::Index(known.index), deadline).await??;
@@ -129,7 +128,6 @@ impl EtcdService {
 mod tests {
     use super::*;
     use crate::daemons::tests::later;
-    use crate::failpoint::PLANTED;
     use crate::router::tests::{TestNode, view};
     use mareedb_config::Config;
     use mareedb_ipc::wire::ETCD_GROUP;
@@ -137,6 +135,7 @@ mod tests {
     use mareedb_ipc::wire::stable::etcd::Page;
     use mareedb_ipc::wire::stable::local_query::LocalQueryResponse;
     use mareedb_ipc::wire::view::GroupView;
+    use mareedb_planted::{Fault, plant};
 
     /// Returns the index for a read after `prepare`. The replica has revision 5 at index 0, and the leader 9 at index 1.
     async fn index_after(is_restarted: bool, prepare: impl Fn(&EtcdService)) -> ReadFrom {
@@ -160,7 +159,7 @@ mod tests {
         assert_eq!(index_after(false, |etcd| _ = etcd.header(Revision(6))).await, leader);
         assert_eq!(index_after(false, |etcd| etcd.reported.add_compaction()).await, leader);
         assert_eq!(index_after(true, |_| {}).await, leader);
-        PLANTED.set(Some(Failpoint::ResponsesForgotten));
+        plant(Some(Fault::ResponsesForgotten));
         assert_eq!(index_after(false, |etcd| _ = etcd.header(Revision(6))).await, local);
     }
 

@@ -4,10 +4,10 @@ use super::KvService;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{Item, Op, OpResult, Order};
 use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::local_query::Change;
+use mareedb_planted::planted;
 use std::fmt::Arguments;
 
 /// The expiry settings that a request specifies for a key.
@@ -35,13 +35,13 @@ pub(super) fn life(
     lease: u64,
     has_expiry_action: bool,
 ) -> Result<Option<KeyLifetime>, ApiError> {
+    planted!(TtlShortened if ttl_ms > 0 && lease == 0 => return Ok(Some(KeyLifetime::Ttl(ttl_ms.min(100)))));
     match (ttl_ms, lease) {
         (0, 0) if has_expiry_action => {
             Err(ApiError::bad_request(format!("{at} specifies an action on expiry, which requires ttl_ms or lease")))
         }
         (0, 0) => Ok(None),
         (0, lease) => Ok(Some(KeyLifetime::Lease(lease))),
-        (ttl_ms, 0) if planted("ttl-shortened") => Ok(Some(KeyLifetime::Ttl(ttl_ms.min(100)))),
         (ttl_ms, 0) => check_ttl(at, ttl_ms).map(|()| Some(KeyLifetime::Ttl(ttl_ms))),
         _ => Err(ApiError::bad_request(format!("{at} has both ttl_ms and lease; specify only one"))),
     }

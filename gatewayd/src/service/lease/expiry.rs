@@ -3,12 +3,12 @@
 use super::{LeaseService, PROPOSAL_TIMEOUT, adopted, endings};
 use crate::router::{PartitionRef, Router};
 use futures::future::join_all;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{Op, OpResult, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::etcd::EtcdRequest;
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse, ReplicaStatus};
 use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId};
 use mareedb_ipc::world::wall_ms;
+use mareedb_planted::planted;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,7 +111,8 @@ async fn poll_expiries(router: &Router, is_etcd: bool, expired: &Notify) {
         let stagger = stagger(router);
         let (mut next_poll, mut expiries) = (Instant::now() + POLL_INTERVAL, Vec::new());
         for (part, status) in all.into_iter().filter(|(part, _)| part.group.is_etcd() == is_etcd) {
-            let Some(due_ms) = status.due_ms.filter(|_| !planted("expiry-not-proposed")) else {
+            planted!(ExpiryNotProposed => continue);
+            let Some(due_ms) = status.due_ms else {
                 continue;
             };
             let seen =

@@ -7,7 +7,7 @@ use super::LeaseService;
 use crate::auth::{Caller, Grant, ReadConsistency};
 use crate::router::leases::{LeaseUse, is_forbidden, writes_all};
 use mareedb_api::ApiError;
-use mareedb_ipc::planted;
+use mareedb_planted::planted;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -51,7 +51,8 @@ impl LeaseService {
     async fn check_keys_of_lease(self: Arc<Self>, policy_version: u64, lease: u64, grant: Arc<Grant>) {
         let is_forbidden = |item: &_| is_forbidden(item, &grant, &grant.user, LeaseUse::Renew);
         // A local read cannot lift a denial, because a restarted replica may not have replayed the forbidden key yet.
-        let is_denied = self.router.checked_leases.is_denied(lease) && !planted("denial-lifted-locally");
+        let is_denied = self.router.checked_leases.is_denied(lease);
+        planted!(DenialLiftedLocally => let is_denied = false);
         let fresh = if is_denied { ReadConsistency::Linearizable } else { ReadConsistency::Local };
         let forbidden = self
             .router

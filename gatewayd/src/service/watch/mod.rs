@@ -28,9 +28,9 @@ use crate::service::kv::{KvService, key_range};
 use bytes::Bytes;
 use feed::STALE_AFTER;
 use mareedb_api::{ApiError, ErrorCode, v1};
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::local_query::{Change, ChangeTypeFilter, ChangesQuery, Detail, Filter, Position};
+use mareedb_planted::planted;
 use space::KeySpace;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -248,7 +248,7 @@ impl Watch {
         let reservation = Reservation::acquire(&service.feeds, &filter, true)?;
         let started = start_revisions(service, caller, &request, &filter, deadline).await;
         let (from, newest) = permit.finish_read(&filter, started, |(from, _)| from.0, deadline).await?;
-        let from = if planted("watch-resumes-at-newest") { from.max(newest) } else { from };
+        planted!(WatchResumesAtNewest => let from = from.max(newest));
         let spec = WatchSpec { filter, values: !request.keys_only, previous: request.previous };
         // Detect a compacted revision before the first message, so that REST can report it in the HTTP status.
         let first = ChangesQuery {
@@ -293,14 +293,10 @@ impl Watch {
             if std::mem::replace(&mut self.policy_version, policy_version) != policy_version || has_message {
                 // ACCESS-1: check the permission after reading the changes. Boxed to keep idle watches small.
                 let requirement = self.subscription.spec().filter.need();
-                Box::pin(self.service.router.allow(
-                    if planted("watch-checked-once") { Caller::internal() } else { &self.caller },
-                    "watch",
-                    requirement,
-                    ReadConsistency::Local,
-                    progress_at,
-                ))
-                .await?;
+                let caller: &Caller = &self.caller;
+                planted!(WatchCheckedOnce => let caller = Caller::internal());
+                Box::pin(self.service.router.allow(caller, "watch", requirement, ReadConsistency::Local, progress_at))
+                    .await?;
             }
             if has_message {
                 return Ok(self.message(changes, &cursor, is_stale));
@@ -326,15 +322,12 @@ impl Watch {
     }
 
     fn message(&mut self, changes: Vec<Change>, cursor: &Position, is_stale: bool) -> v1::WatchResponse {
+        planted!(WatchChangeDropped => let changes = changes.into_iter().take(1).collect());
         self.was_stale = is_stale;
         v1::WatchResponse {
             revision: cursor.last_complete_revision().0,
             more: cursor.key.is_some(),
-            changes: changes
-                .into_iter()
-                .take(if planted("watch-change-dropped") { 1 } else { usize::MAX })
-                .map(to_change)
-                .collect(),
+            changes: changes.into_iter().map(to_change).collect(),
             stale: is_stale,
             cluster_id: String::new(),
         }

@@ -8,12 +8,12 @@ use futures::StreamExt;
 use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{
     Change, ChangesPage, ChangesQuery, LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse, Position,
 };
+use mareedb_planted::planted;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -69,7 +69,10 @@ fn merge(pages: Vec<ChangesPage>) -> Option<ChangesPage> {
     let mut changes: Vec<Change> = pages
         .into_iter()
         .flat_map(|page| page.changes)
-        .filter(|it| !all.upto.is_before(it.revision, &it.key) || planted("partitions-not-awaited"))
+        .filter(|it| {
+            planted!(PartitionsNotAwaited => return true);
+            !all.upto.is_before(it.revision, &it.key)
+        })
         .collect();
     changes.sort_by(|a, b| (a.revision, &a.key).cmp(&(b.revision, &b.key)));
     let mut bytes = 0;

@@ -2,12 +2,11 @@
 
 use super::RELIST_REMEDY;
 use super::index::RangeIndex;
-use crate::failpoint::{Failpoint, failpoint};
 use crate::router::Authorized;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::local_query::{Change, Filter, Position};
+use mareedb_planted::planted;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
@@ -267,7 +266,8 @@ impl Watchers {
 
     /// Invalidates the watches after a new replica fault. Call this with the `rebuild` field of every page.
     pub(super) fn check_rebuild(&mut self, rebuild: Option<u64>) {
-        if rebuild > self.rebuild && !planted("rebuild-ignored") {
+        planted!(RebuildIgnored => return);
+        if rebuild > self.rebuild {
             self.rebuild = rebuild;
             self.invalidate();
         }
@@ -299,8 +299,9 @@ impl Watchers {
     /// published.
     pub(super) fn has_reached(&mut self, id: u64, revision: Revision) -> bool {
         let has_reached = self.cursor(id).is_ok_and(|cursor| cursor.last_complete_revision() >= revision);
+        planted!(ProgressNeedsEvent => return has_reached);
         // ETCD-7: nothing else wakes a watch whose keys do not change.
-        if !has_reached && self.published < revision && !failpoint(Failpoint::ProgressNeedsEvent) {
+        if !has_reached && self.published < revision {
             self.awaited.insert(id, revision);
         }
         has_reached

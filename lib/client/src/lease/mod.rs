@@ -5,6 +5,7 @@ mod clock;
 use crate::{Client, Connection, Error, Repeat, call, idempotency_key, millis, v1};
 use clock::BootInstant;
 use mareedb_api::ErrorCode;
+use mareedb_planted::planted;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -61,8 +62,7 @@ async fn renew(connection: &Connection, lease: u64) -> Result<(Duration, BootIns
         let sent_at = BootInstant::now();
         let request = v1::LeaseRequest { lease, timeout_ms, ..v1::LeaseRequest::default() };
         let ttl_ms = Connection::leases(channel).renew(request).await?.into_inner().ttl_ms;
-        #[cfg(test)]
-        let sent_at = tests::planted(tests::Fault::CountsFromResponse).then(BootInstant::now).unwrap_or(sent_at);
+        planted!(TtlCountedFromResponse => let sent_at = BootInstant::now());
         Ok((Duration::from_millis(ttl_ms), sent_at))
     });
     renewed.await
@@ -74,11 +74,10 @@ async fn renew_until(connection: &Connection, lease: u64, end: BootInstant) -> R
     loop {
         // Reserve half of the remaining time for another round, in case this one hangs.
         let connection = connection.with_timeout((end.remaining() / 2).max(ROUND_MIN.min(end.remaining())));
-        #[cfg(test)]
-        if tests::planted(tests::Fault::GivesUp) {
+        planted!(RenewalGivesUp => {
             let once = Connection::new(vec![connection.endpoint().into()], connection.timeout());
             return Ok(renew(&once, lease).await?.1);
-        }
+        });
         match renew(&connection, lease).await {
             Ok((_, sent_at)) => return Ok(sent_at),
             Err(error) => match error.code() {

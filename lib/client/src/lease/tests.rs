@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::{ApiError, ErrorCode};
+use mareedb_planted::{Fault, plant};
 use parking_lot::Mutex;
-use std::cell::Cell;
 use std::sync::Arc;
 use tonic::transport::server::{Server, TcpIncoming};
 use tonic::{Request, Response, Status};
@@ -12,22 +12,6 @@ use v1::leases_server::{Leases, LeasesServer};
 const TTL: Duration = Duration::from_secs(30);
 /// Number of renewals that the mock node rejects.
 const REJECTED_RENEWALS: usize = 5;
-
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Fault {
-    /// The client counts the TTL from the arrival of the response.
-    CountsFromResponse,
-    /// The client stops renewing after a failure during an election.
-    GivesUp,
-}
-
-thread_local! {
-static PLANTED: Cell<Option<Fault>> = const { Cell::new(None) };
-}
-
-pub(super) fn planted(fault: Fault) -> bool {
-    PLANTED.get() == Some(fault)
-}
 
 /// A mock node that records the arrival time of each renewal.
 #[derive(Clone, Default)]
@@ -86,10 +70,10 @@ async fn renew_through_an_election() -> Option<&'static str> {
 async fn lease_4_lease_survives_an_election_and_expires_on_the_client_first() {
     for (fault, violation) in [
         (None, None),
-        (Some(Fault::GivesUp), Some("the client stopped renewing")),
-        (Some(Fault::CountsFromResponse), Some("the lease expires later on the client than in the cluster")),
+        (Some(Fault::RenewalGivesUp), Some("the client stopped renewing")),
+        (Some(Fault::TtlCountedFromResponse), Some("the lease expires later on the client than in the cluster")),
     ] {
-        PLANTED.set(fault);
+        plant(fault);
         assert_eq!(renew_through_an_election().await, violation);
     }
 }

@@ -2,11 +2,11 @@
 
 use super::*;
 use crate::log::batch::{self, Change};
-use crate::log::failpoint::{Failpoint, plant};
 use crate::log::index::Index;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, NodeRecord};
 use mareedb_ipc::wire::{RandomId, ReplicaId};
+use mareedb_planted::{Fault, plant};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 fn operation(change: Change) -> Record {
@@ -172,10 +172,10 @@ fn a_truncation_beyond_the_end_is_rejected() {
 
 #[test]
 fn an_entry_is_read_from_disk_only_once_durable() {
-    let plan = |failpoint| {
+    let plan = |fault| {
         let mut disk = SimDisk::new(1);
         let mut log = open(&mut disk).unwrap();
-        plant(failpoint);
+        plant(fault);
         let result = log.append(entries(3, CACHE).into());
         plant(None);
         result.unwrap();
@@ -183,7 +183,7 @@ fn an_entry_is_read_from_disk_only_once_durable() {
         catch_unwind(AssertUnwindSafe(planned))
     };
     assert!(matches!(plan(None), Ok(false)));
-    let panic = plan(Some(Failpoint::Evicted)).expect_err("reading an evicted entry that is not durable should panic");
+    let panic = plan(Some(Fault::EvictedEarly)).expect_err("reading an evicted entry that is not durable should panic");
     let message = panic.downcast_ref::<String>().expect("the panic payload should be a string");
     assert!(message.starts_with("LOG-8"), "{message}");
 }

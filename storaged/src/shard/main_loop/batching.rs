@@ -7,7 +7,8 @@ use crate::log::index::entry_bytes;
 use crate::shard::threads::CreateReplica;
 use mareedb_ipc::wire::OperationId;
 use mareedb_ipc::wire::storage::ToStorage;
-use mareedb_ipc::world::{Failpoint, failpoint, now};
+use mareedb_ipc::world::now;
+use mareedb_planted::planted;
 
 /// Maximum number of messages received in one loop iteration.
 const MESSAGES_MAX: usize = 4096;
@@ -82,6 +83,10 @@ impl<W: BatchWriter> ShardLoop<W> {
     /// Adds a message to the next batch: a record if it is an operation, and the step to run once the batch is durable.
     fn accept(&mut self, message: ToStorage, end: u64, bytes: usize, pending: &mut Pending) -> Result<(), ExitReason> {
         let id = OperationId { generation: self.receiver.generation(), position: end };
+        let is_logged = || {
+            planted!(RedeliveryTaken => return false);
+            self.log.lock().has(id)
+        };
         let change = match message {
             ToStorage::Hello { attachment, number } => {
                 pending.steps.push((Some(end), AfterDurable::Hello { attachment, number }));
@@ -93,7 +98,7 @@ impl<W: BatchWriter> ShardLoop<W> {
                 return Ok(());
             }
             // LOG-6: skip a redelivered operation that is already in the log.
-            _ if self.log.lock().has(id) && !failpoint(Failpoint::RedeliveryTaken) => {
+            _ if is_logged() => {
                 pending.steps.push((Some(end), AfterDurable::Operation));
                 return Ok(());
             }

@@ -19,8 +19,9 @@ use mareedb_config::Config;
 use mareedb_ipc::wire::stable::log::LogEntry;
 use mareedb_ipc::wire::storage::{FromStorage, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, ReplicaId};
-use mareedb_ipc::world::{Failpoint, failpoint, is_simulated, now};
+use mareedb_ipc::world::{is_simulated, now};
 use mareedb_ipc::{ExitCode, Gauge, Receiver, StatusPageWriter};
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use requests::enqueue;
 use std::collections::{BTreeMap, VecDeque};
@@ -296,8 +297,8 @@ impl<W: BatchWriter> ShardLoop<W> {
 
     /// Acknowledges durable messages by moving the ring's head past them (LOG-1).
     fn release(&mut self) -> Result<(), ExitReason> {
-        let durable =
-            if failpoint(Failpoint::HeadBeforeDurable) { self.log.lock().issued() } else { self.log.lock().durable() };
+        let durable = self.log.lock().durable();
+        planted!(HeadBeforeDurable => let durable = self.log.lock().issued());
         let mut published = false;
         while let Some(step) = self.queue.front()
             && step.lsn <= durable

@@ -7,7 +7,6 @@ use super::write_cache::WriteCache;
 use crate::state::chain::{ChainDelta, NewLeaves};
 use crate::state::engine::Pair;
 use crate::state::error::StoreError;
-use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::read::counts::Delta;
 use crate::state::records::change_list::ChangeList;
 use crate::state::records::digest::{is_in_digest, pair_hash};
@@ -18,6 +17,7 @@ use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::WATCH_LEVEL;
 use mareedb_ipc::wire::stable::log::LogEntry;
 use mareedb_ipc::wire::{RandomId, Revision, encode};
+use mareedb_planted::planted;
 use mareedb_trust::leaf::{Kind, Write};
 use serde::Serialize;
 use std::cell::RefCell;
@@ -100,6 +100,8 @@ impl<'a> Batch<'a> {
         state: StateRecord,
         entries: &[LogEntry],
     ) -> Batch<'a> {
+        let collection_offset = state.collection_offset();
+        planted!(EtcdBoundaryDropped => let collection_offset = 0);
         Batch {
             base,
             sessions: SessionBatch::new(sessions),
@@ -117,11 +119,7 @@ impl<'a> Batch<'a> {
             new_leaves: NewLeaves::with_capacity(entries.len()),
             written: WriteSet::new(&state),
             user: String::new(),
-            change_list: ChangeList::new(if failpoint(Failpoint::EtcdBoundaryDropped) {
-                0
-            } else {
-                state.collection_offset()
-            }),
+            change_list: ChangeList::new(collection_offset),
             state,
         }
     }
@@ -427,7 +425,8 @@ impl<'a> Batch<'a> {
             cache.clear();
         }
         for (key, value) in &self.changes {
-            if WriteCache::is_cacheable(key) && !failpoint(Failpoint::RecentOutdated) {
+            planted!(RecentOutdated => continue);
+            if WriteCache::is_cacheable(key) {
                 cache.put(key.clone(), value.clone());
             }
         }

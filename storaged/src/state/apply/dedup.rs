@@ -15,7 +15,7 @@ use bytes::Bytes;
 use mareedb_config::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
 use mareedb_ipc::wire::stable::command::{IdempotencyKey, MONOTONIC_LEVEL, Outcome, SessionRef, Txn};
 use mareedb_ipc::wire::{NodeId, RandomId, encode};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use mareedb_trust::hash::sha256;
 
 /// Maximum number of expired idempotency keys that one entry removes. It exceeds one so that keys are removed faster
@@ -85,9 +85,9 @@ fn check_session(batch: &mut Batch, origin: SessionRef, context: &ApplyContext) 
         return Ok(Some(encode(&Outcome::SessionUnknown).into()));
     };
     // This check comes first: a retry gets the original outcome for as long as it is stored.
-    if let Some(first) = batch.outcome(origin.session, origin.sequence)?
-        && !failpoint(Failpoint::RepeatsApplied)
-    {
+    let first = batch.outcome(origin.session, origin.sequence)?;
+    planted!(RepeatsApplied => let first = None);
+    if let Some(first) = first {
         return Ok(Some(first));
     }
     // The session has expired, though no entry has removed it yet.
@@ -298,11 +298,10 @@ fn write_idempotent(
             format!("an idempotency key of {} bytes, 1 to {IDEMPOTENCY_KEY_BYTES_MAX} are allowed", key.len());
         return Ok(encode(&Outcome::Invalid { message }).into());
     }
-    let (key, fingerprint) = if batch.state.is_bft && !failpoint(Failpoint::FingerprintBelieved) {
-        bft_record_identity(batch, &key, author, txn, context)?
-    } else {
-        (key, fingerprint)
-    };
+    let is_untrusted = batch.state.is_bft;
+    planted!(FingerprintBelieved => let is_untrusted = false);
+    let (key, fingerprint) =
+        if is_untrusted { bft_record_identity(batch, &key, author, txn, context)? } else { (key, fingerprint) };
     let existing = batch.read::<IdempotencyRecord>(&keys::idempotency(&key))?;
     let replaced = existing.as_ref().map(|existing| existing.fingerprint);
     let mut signed_until = author.is_signed.then(|| context.unix_ms.saturating_add(context.rules.idempotency_ttl_ms));

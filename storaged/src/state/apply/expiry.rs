@@ -9,19 +9,18 @@ use super::txn::Abort;
 use super::write::{self, Cause};
 use super::{ApplyContext, bulk_delete, shared_leases};
 use crate::state::error::StoreError;
-use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::keys::{self, Due};
 use crate::state::read::stored::Stored;
 use crate::state::records::{self, Adopters, Lease, NEVER, Sharing, StateRecord};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, PARTITION_LEVEL, SCALE_LEVEL, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::etcd::history_bytes;
 use mareedb_ipc::wire::stable::expiry::{Expiry, KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::shared_lease::Ending;
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
+use mareedb_planted::planted;
 use std::ops::Bound;
 
 /// Grace period added to every TTL, for clients that count from the response rather than from their request.
@@ -94,13 +93,13 @@ pub(in crate::state) fn lease_end_ms(state: &StateRecord, lease: &Lease) -> u64 
 /// LEASE-2: a leader change does not reset the deadlines of leases.
 pub(super) fn on_new_leader(batch: &mut Batch) -> Result<(), StoreError> {
     record_interruption(&mut batch.state);
-    if failpoint(Failpoint::LeasesBeginAnew) {
+    planted!(LeasesBeginAnew => {
         for (key, lease) in batch.range(b"l".to_vec(), after_prefix(b"l"), usize::MAX)? {
             let mut lease: Lease = records::read(&lease)?;
             lease.due_ms = due_after(&batch.state, lease.ttl_ms);
             batch.put(key, &lease)?;
         }
-    }
+    });
     Ok(())
 }
 
@@ -121,9 +120,8 @@ pub(crate) fn remaining_ms(state: &StateRecord, due_ms: u64, clock_ms: u64) -> u
 /// Returns a lease unless it is closed, has expired or was revoked, in which case some of its keys may still exist (LEASE-3).
 pub(super) fn live_lease(batch: &Batch, id: u64) -> Result<Option<Lease>, StoreError> {
     let lease = batch.read::<Lease>(&keys::lease(id))?;
-    Ok(lease.filter(|lease| {
-        (lease.has_expired.is_none() && lease.closed_at().is_none()) || failpoint(Failpoint::EndingRenewed)
-    }))
+    planted!(EndingRenewed => return Ok(lease));
+    Ok(lease.filter(|lease| lease.has_expired.is_none() && lease.closed_at().is_none()))
 }
 
 /// Returns whether new keys may attach to a lease. A partition that has inherited it in a split must adopt it first,
@@ -331,10 +329,10 @@ fn expire_key(
     // Behave as if this key had expired first and its put had been overwritten. Otherwise thousands of keys with the
     // same target would need one entry each.
     let mut expiry_put = expiry.on_expiry.filter(|put| !batch.written.put_on_expiry.contains(&put.key));
+    planted!(OnExpiryOverwrites => let ended_at = None);
     // LEASE-9: the same holds if the target was written after the lease had ended, perhaps by the holder's successor.
     if let Some((put, ended_at)) = expiry_put.as_ref().zip(ended_at)
         && write::current(batch, &put.key)?.is_some_and(|target| target.modified > ended_at)
-        && !planted("on-expiry-overwrites")
     {
         expiry_put = None;
     }
@@ -429,7 +427,8 @@ fn check_lease(batch: &mut Batch, id: u64, history_bytes_max: Option<u64>) -> Re
         );
         end_ms = batch.state.extension.clock_ms.saturating_add(POSTPONE_MS);
     }
-    let is_renewed = end_ms > batch.state.extension.clock_ms && !failpoint(Failpoint::RenewalsIgnored);
+    let is_renewed = end_ms > batch.state.extension.clock_ms;
+    planted!(RenewalsIgnored => let is_renewed = false);
     if lease.has_expired.is_none() && is_renewed {
         remove_due(batch, lease.check_ms, Due::Lease(id));
         lease.check_ms = end_ms;
@@ -455,7 +454,8 @@ pub(super) fn expire_due(batch: &mut Batch, history_bytes_max: Option<u64>) -> R
     let mut next_ms = now_ms.saturating_add(LOOK_AHEAD_MS);
     let to = Bound::Excluded(keys::due_from(next_ms));
     // ETCD-13: each etcd lease ends in a revision of its own.
-    let ends_one = batch.state.is_scaled_etcd() && !failpoint(Failpoint::LeasesShareRevision);
+    let ends_one = batch.state.is_scaled_etcd();
+    planted!(LeasesShareRevision => let ends_one = false);
     let checks_max = if ends_one { ETCD_CHECKS_PER_ENTRY_MAX } else { CHECKS_PER_ENTRY_MAX };
     let pairs = batch.range(keys::due_from(state.due_ms), to, checks_max + 1)?;
     // Any `x` pair added below may lower this value again.

@@ -35,7 +35,8 @@ use mareedb_ipc::wire::stable::command::{
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, SealMark};
 use mareedb_ipc::wire::{Revision, encode};
-use mareedb_ipc::world::{Failpoint, failpoint, wall_ms};
+use mareedb_ipc::world::wall_ms;
+use mareedb_planted::planted;
 use mareedb_trust::leaf::Kind;
 use revision::{Clocking, clocking, is_write};
 
@@ -106,19 +107,17 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
             }
             let clocking =
                 clocking(&batch.state, hybrid, (stamp, after_stamp(payload).0, entry.position.term), &command);
-            let mut revision = if let Clocking::At(revision) = clocking { revision } else { hybrid };
+            let revision = if let Clocking::At(revision) = clocking { revision } else { hybrid };
             let narrowed = batch.state.partition.range.clone();
             let range = narrowed.as_ref().unwrap_or(range);
-            if failpoint(Failpoint::ClockInApply) {
-                revision = revision.max(Revision::from_unix_ms(wall_ms()));
-            }
+            planted!(ClockInApply => let revision = revision.max(Revision::from_unix_ms(wall_ms())));
             let before = (batch.state.logged_ms, batch.state.clock);
             *batch.state.etcd.as_mut().map_or(&mut batch.state.clock, |etcd| &mut etcd.hybrid) = revision;
             batch.state.logged_ms = batch.state.logged_ms.saturating_add(stamp.elapsed_ms.into());
-            if failpoint(Failpoint::ExpiryByWallClock) {
+            planted!(ExpiryByWallClock => {
                 let jump = revision.unix_ms() - hybrid.unix_ms();
                 batch.state.logged_ms += if hybrid.0 > 0 { jump } else { 0 };
-            }
+            });
             let context = ApplyContext {
                 revision: if clocking == Clocking::Unchanged { revision.max(stamp.revision) } else { revision },
                 logged_ms: batch.state.logged_ms,

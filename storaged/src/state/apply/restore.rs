@@ -13,14 +13,13 @@ use super::batch::Batch;
 use super::txn::{Abort, validation};
 use super::{ApplyContext, abandoned_restore, dedup, expiry, retained_prefixes, write};
 use crate::state::error::StoreError;
-use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::keys;
 use crate::state::records::{self, EtcdState, Restore, Version};
 use mareedb_config::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, TTL_MS_MAX};
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, PARTITION_LEVEL};
 use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
+use mareedb_planted::planted;
 use std::collections::BTreeSet;
 
 /// Margin by which new revisions start ahead of the clocks of both the old and the new cluster, since either may be
@@ -60,19 +59,20 @@ pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext
         let above = Revision::from_unix_ms(step.above_unix_ms.max(context.unix_ms) + CLOCK_MARGIN_MS);
         let new = new_records(&restore, step)?;
         check(batch, new.unwrap_or_default(), above, context)?;
-        let moves_clock = !failpoint(Failpoint::RestoreKeepsClock);
+        planted!(RestoreKeepsClock => {
+            add_all(batch, &mut restore, new, step.is_last, context)?;
+            return Ok(OpResult::Restore { records: restore.records, is_complete: restore.is_complete });
+        });
         // A partition that uses tickets accepts its last step only with a ticket that is high enough.
-        if moves_clock && !batch.state.uses_tickets() {
+        if !batch.state.uses_tickets() {
             batch.state.clock = batch.state.clock.max(above);
         }
         add_all(batch, &mut restore, new, step.is_last, context)?;
         let state = &mut batch.state;
-        if moves_clock {
-            // A client that presents an older revision gets an error and must read again.
-            (state.oldest, state.extension.changes_since) = (state.clock, state.clock);
-            for retained in &mut state.extension.retained {
-                retained.oldest = state.clock;
-            }
+        // A client that presents an older revision gets an error and must read again.
+        (state.oldest, state.extension.changes_since) = (state.clock, state.clock);
+        for retained in &mut state.extension.retained {
+            retained.oldest = state.clock;
         }
     }
     Ok(OpResult::Restore { records: restore.records, is_complete: restore.is_complete })
@@ -108,7 +108,9 @@ pub(super) fn etcd_step(
         check(batch, new.unwrap_or_default(), revision.next(), context)?;
         add_all(batch, &mut restore, new, step.is_last, context)?;
         let state = &mut batch.state;
-        if restore.is_complete && !failpoint(Failpoint::RestoreKeepsClock) {
+        let moves_clock = restore.is_complete;
+        planted!(RestoreKeepsClock => let moves_clock = false);
+        if moves_clock {
             // A recovery from quorum loss during the restore may have moved the clock further.
             state.clock = state.clock.max(revision);
             state.oldest = state.clock;
@@ -195,8 +197,8 @@ fn invalid_item(item: &Item, above: Revision, has_lease: bool) -> Option<String>
 /// later kinds of result, so their replicas reject them, and this replica must do the same.
 fn is_native_result(outcome: &[u8]) -> bool {
     let Ok(Outcome::Done(done)) = records::read(outcome) else { return false };
+    planted!(EtcdResultRestored => return true);
     !done.results.iter().any(|result| matches!(result, OpResult::Etcd(_) | OpResult::LeasesEnded { .. }))
-        || planted("etcd-result-restored")
 }
 
 /// Returns whether the etcd key space can contain a record. Its first write has revision 2.

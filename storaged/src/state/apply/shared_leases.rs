@@ -11,11 +11,11 @@ use crate::state::keys::{self, Due};
 use crate::state::records::{Adopters, Lease, NEVER, Sharing};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{OpResult, Outcome};
 use mareedb_ipc::wire::stable::partition::BOUNDARY_BYTES_MAX;
 use mareedb_ipc::wire::stable::shared_lease::{Ending, LeaseStep};
+use mareedb_planted::planted;
 
 /// The time of the `x` pair of a lease that waits for its adopters. The pair never becomes due, and serves as an index.
 pub(in crate::state) const ENDING_MS: u64 = NEVER - 1;
@@ -39,7 +39,8 @@ pub(super) fn run(batch: &mut Batch, step: &LeaseStep) -> Result<OpResult, Abort
             add_adopter(batch, *id, lease, range.clone())?;
         }
         (LeaseStep::Adopt { lease, shared_at }, false) => {
-            if is_long_ago(*shared_at, batch) && !planted("late-adoption") {
+            planted!(LateAdoption => return expiry::adopt(batch, *lease));
+            if is_long_ago(*shared_at, batch) {
                 return Err(unknown(*lease));
             }
             return expiry::adopt(batch, *lease);
@@ -107,7 +108,8 @@ pub(super) fn begin_ending(batch: &mut Batch, id: u64, lease: &Lease, ending: En
     };
     let first_pair = |from, to| Ok(batch.range(from, to, 1)?.pop().map(|(key, _)| key));
     let adopters = adopters_of((id, lease), &range.end, first_pair)?;
-    if adopters.0.is_empty() || planted("adopters-not-awaited") {
+    planted!(AdoptersNotAwaited => return Ok(false));
+    if adopters.0.is_empty() {
         return Ok(false);
     }
     unschedule_check(batch, id, lease);

@@ -5,7 +5,6 @@ use super::batch::Batch;
 use super::bulk_delete::BulkDelete;
 use super::{expiry, retained_prefixes, shared_leases};
 use crate::state::error::StoreError;
-use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::keys;
 use crate::state::records::{self, Version, VersionRef};
 use crate::state::values::large_bytes;
@@ -14,6 +13,7 @@ use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::stable::expiry::Expiry;
 use mareedb_ipc::wire::stable::local_query::ChangeKind;
+use mareedb_planted::planted;
 use std::collections::BTreeSet;
 
 /// Limits on the keys that one entry deletes or expires without naming them individually.
@@ -145,9 +145,9 @@ pub(super) fn put(
     // LEASE-7: the creation revision of a lock key is both its fencing token and its queue position. A key that leaves
     // or enters the queue counts as newly created, so that its old token fails and it cannot overtake the holder.
     let continued = old.as_ref().filter(|old| {
+        planted!(LockTokensKept => return true);
         batch.state.level < PARTITION_LEVEL
             || batch.state.etcd.is_some()
-            || failpoint(Failpoint::LockTokensKept)
             || is_in_lock_queue(key, old.expiry.as_deref()) == is_in_lock_queue(key, expiry.as_deref())
     });
     let new = Version {

@@ -5,10 +5,10 @@
 //! revision that superseded it. Reads in progress continue with their own tables (SM-4).
 
 use super::table::Table;
-use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::keys;
 use lsm_tree::InternalValue;
 use mareedb_ipc::wire::Revision;
+use mareedb_planted::planted;
 
 /// The keyspaces whose pairs expire: changes and old versions.
 const SPACES: [u8; 2] = *b"ch";
@@ -32,7 +32,10 @@ impl CompactionHorizon {
         // WATCH-2: a change is dropped no earlier than the version that it superseded.
         match keys::parse_changes(&entry.key.user_key) {
             _ if entry.key.is_tombstone() => false,
-            Some(last) => last < self.revision || failpoint(Failpoint::ChangesEarly),
+            Some(last) => {
+                planted!(ChangesEarly => return true);
+                last < self.revision
+            }
             None => keys::superseded_at(&entry.key.user_key).is_some_and(|at| at < self.revision),
         }
     }

@@ -32,6 +32,7 @@ use compaction_horizon::CompactionHorizon;
 use levels::{Levels, Run};
 use lsm_tree::Cache;
 use mareedb_ipc::world::now;
+use mareedb_planted::planted;
 use memtable::Memtable;
 use parking_lot::Mutex;
 use std::io;
@@ -170,8 +171,8 @@ impl Engine {
     pub(super) fn snapshot(&self) -> Snapshot {
         // SM-4: under the lock, the contents have every visible batch, and no later batch has replaced any of it.
         let contents = self.contents.lock();
-        let visible =
-            if mareedb_ipc::planted("snapshot-moves") { u64::MAX } else { self.visible.load(Ordering::Acquire) };
+        let visible = self.visible.load(Ordering::Acquire);
+        planted!(SnapshotMoves => let visible = u64::MAX);
         Snapshot::new(contents.clone(), visible)
     }
 

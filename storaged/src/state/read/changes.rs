@@ -9,7 +9,6 @@ use super::events::{Carried, EventReader};
 use super::query::{self, View};
 use super::stored::Stored;
 use crate::state::error::StoreError;
-use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::keys::{self, HistorySpace};
 use crate::state::records;
 use crate::state::records::change_list::{ListedChange, RetainedChange, decode_changes};
@@ -18,6 +17,7 @@ use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{Change, ChangeKind, ChangesPage, ChangesQuery, Detail, Position};
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::ops::{Bound, ControlFlow};
@@ -133,9 +133,8 @@ impl PageBuilder<'_> {
 
     /// Ends the page at `upto`. A page reports the progress of the scan, not of the replica (WATCH-3).
     fn end_at(&mut self, upto: Position) -> ControlFlow<()> {
-        if !failpoint(Failpoint::ProgressByClock) {
-            self.page.upto = upto;
-        }
+        planted!(ProgressByClock => return ControlFlow::Break(()));
+        self.page.upto = upto;
         ControlFlow::Break(())
     }
 
@@ -204,19 +203,18 @@ pub(crate) fn page(
         rebuild,
     };
     if after.last_complete_revision() >= newest {
+        planted!(CursorGoesBack => return Ok(Ok(page)));
         // WATCH-4: a lagging replica must not move the cursor backwards.
-        if !failpoint(Failpoint::CursorGoesBack) {
-            page.upto = after.clone();
-        }
+        page.upto = after.clone();
         return Ok(Ok(page));
     }
     // WATCH-1: the oldest revision in `view` is consistent with the tree that it pins.
-    let retained =
-        match view.retained_for(request.filter.ranges(), after.last_complete_revision(), view.state.changes_since) {
-            Err(_) if failpoint(Failpoint::ChangesUnchecked) => None,
-            Err(compacted) => return Ok(Err(compacted)),
-            Ok(retained) => retained,
-        };
+    let retained = view.retained_for(request.filter.ranges(), after.last_complete_revision(), view.state.changes_since);
+    planted!(ChangesUnchecked if retained.is_err() => let retained = Ok(None));
+    let retained = match retained {
+        Err(compacted) => return Ok(Err(compacted)),
+        Ok(retained) => retained,
+    };
     let space = retained.map_or(HistorySpace::Recent, |_| HistorySpace::Retained);
     let mut reading = PageBuilder {
         view,

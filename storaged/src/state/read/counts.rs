@@ -6,9 +6,9 @@
 //!
 //! Invariant SM-14: a bucket has the number of keys that a scan of its range would find.
 
-use crate::state::failpoint::{Failpoint, failpoint};
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
+use mareedb_planted::planted;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
@@ -97,7 +97,8 @@ impl KeyCounts {
 
     /// Records the effect of a batch, before any reader can see it.
     pub(crate) fn apply(&mut self, deltas: Vec<Delta>) {
-        for delta in deltas.into_iter().filter(|it| it.2 > 0 || !failpoint(Failpoint::CountsMissDeletion)) {
+        for delta in deltas {
+            planted!(CountsMissDeletion if delta.2 <= 0 => continue);
             self.newest.adjust(&delta.1, delta.2);
             self.recent_bytes += delta.1.len() + OVERHEAD_BYTES;
             self.recent.push_back(delta);

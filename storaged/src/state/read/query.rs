@@ -11,7 +11,7 @@ use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Item, Order, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::forwarded::{ReadError, Sorted};
 use mareedb_ipc::wire::stable::log::KeyRange;
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 
 use std::ops::Bound;
 
@@ -65,10 +65,9 @@ impl View {
     /// Rejects a read outside this partition's range (PART-1). After a split, the tree may still contain stale keys of
     /// another partition.
     pub(crate) fn check_range(&self, fits: impl FnOnce(&KeyRange) -> bool) -> Result<(), ReadError> {
+        planted!(ForeignKeysRead => return Ok(()));
         match &self.state.range {
-            Some(range) if !fits(range) && !failpoint(Failpoint::ForeignKeysRead) => {
-                Err(ReadError::WrongEpoch { epoch: range.epoch })
-            }
+            Some(range) if !fits(range) => Err(ReadError::WrongEpoch { epoch: range.epoch }),
             _ => Ok(()),
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::state::error::StoreError;
 use mareedb_ipc::wire::stable::tamperlock::IntegrityStatus;
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -54,7 +54,8 @@ impl SharedIntegrity {
     /// # Errors
     /// Returns [`StoreError::Quarantined`] if the replica is in quarantine.
     pub(crate) fn check(&self) -> Result<(), StoreError> {
-        if !self.is_quarantined() || failpoint(Failpoint::QuarantineServes) {
+        planted!(QuarantineServes => return Ok(()));
+        if !self.is_quarantined() {
             return Ok(());
         }
         match &self.integrity.lock().quarantine {

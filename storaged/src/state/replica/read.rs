@@ -10,7 +10,8 @@ use crate::state::read::range::{self, ReadPoint};
 use mareedb_ipc::wire::stable::etcd::{ScanPage, ScanQuery};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision};
-use mareedb_ipc::world::{Failpoint, failpoint, now};
+use mareedb_ipc::world::now;
+use mareedb_planted::planted;
 
 /// Maximum size of a range response, regardless of the requested limit.
 const PAGE_BYTES_MAX: usize = 8 << 20;
@@ -24,9 +25,10 @@ impl Replica {
         if self.group > FIRST_DATA_GROUP && state.meta.last_applied.is_none() {
             return Err(ReadError::NoReplica(self.group));
         }
+        planted!(ReadsUnapplied => let min_index = applied);
         // LIN-1: the leader's read index must be applied first. LIN-2: applied data is always committed, for any kind
         // of read.
-        if applied < min_index && !failpoint(Failpoint::ReadsUnapplied) {
+        if applied < min_index {
             return Err(ReadError::NotApplied);
         }
         Ok(View::new(self.tree.pin(), &state, self.floor))

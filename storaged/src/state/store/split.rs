@@ -20,7 +20,8 @@ use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::stable::command::Rules;
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
 use mareedb_ipc::wire::stable::tamperlock::IntegrityStatus;
-use mareedb_ipc::world::{Failpoint, failpoint, now};
+use mareedb_ipc::world::now;
+use mareedb_planted::planted;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -49,11 +50,9 @@ fn init_child_state(tree: &Arc<Tree>) -> Result<(), StoreError> {
         .ok_or_else(|| StoreError::Rejected("the parent partition is not being split".into()))?;
     let mut first = StateRecord { digest: parent.digest, ..StateRecord::decode(&splitting.child_record)? };
     let mut changes = Changes::new();
-    let mut spaces = vec![b"o", b"r", b"v"];
-    if failpoint(Failpoint::KeysNotInherited) {
-        spaces.extend([b"i", b"e"]);
-        first.idempotency_keys = 0;
-    }
+    let spaces = vec![b"o", b"r", b"v"];
+    planted!(KeysNotInherited => let spaces = [spaces, vec![b"i", b"e"]].concat());
+    planted!(KeysNotInherited => first.idempotency_keys = 0);
     for space in spaces {
         for pair in pin.range(Bound::Included(space.to_vec()), after_prefix(space)) {
             let (key, value) = pair?;

@@ -7,7 +7,7 @@
 //! Invariant SM-12: a gap contains no key that is visible at its sequence number or later. A write therefore splits
 //! gaps before it becomes visible, and a scan that finds a gap accounts for concurrent writes.
 
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
@@ -67,7 +67,8 @@ impl Gaps {
     /// Registers the keys that a batch writes. Must be called before they become visible.
     pub(super) fn on_batch<'a>(&mut self, seqno: u64, keys: impl Iterator<Item = &'a Vec<u8>>) {
         self.last_batch = seqno;
-        if (self.gaps.is_empty() && self.open_scans == 0) || failpoint(Failpoint::GapsKept) {
+        planted!(GapsKept => return);
+        if self.gaps.is_empty() && self.open_scans == 0 {
             return;
         }
         for key in keys {

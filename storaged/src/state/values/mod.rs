@@ -23,7 +23,8 @@ use bytes::Bytes;
 use files::ValueFiles;
 use mareedb_ipc::wire::stable::command::SCALE_LEVEL;
 use mareedb_ipc::wire::{Revision, decode_first};
-use mareedb_ipc::world::{Failpoint, failpoint, is_simulated};
+use mareedb_ipc::world::is_simulated;
+use mareedb_planted::planted;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::Path;
@@ -226,9 +227,7 @@ impl ValueStore {
     /// Records that no read at `seqno` or later needs the file.
     pub(super) fn set_unused(&self, file: u64, seqno: u64) -> Result<(), StoreError> {
         self.files.set_unused(file, seqno);
-        if failpoint(Failpoint::ValuesEarly) {
-            return self.remove_unused(seqno, &[]);
-        }
+        planted!(ValuesEarly => return self.remove_unused(seqno, &[]));
         Ok(())
     }
 

@@ -10,10 +10,10 @@ use crate::service::etcd::{EtcdError, EtcdService};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::RemoteHandle;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::Item;
 use mareedb_ipc::wire::stable::etcd::{HOLD_MS, PageQuery, ScanQuery, Span};
+use mareedb_planted::planted;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -70,7 +70,8 @@ pub(super) fn revision_lost() -> EtcdError {
 
 async fn keep_readable(router: Arc<Router>, revision: Revision, from: ReadFrom) {
     let query = ScanQuery { page: no_keys(Some(revision)), keys: Vec::new(), bytes_max: 0, is_continued: true };
-    while !planted("hold-not-renewed") {
+    planted!(HoldNotRenewed => return);
+    loop {
         // If the revision is lost, the next page reports it.
         let _ = router.scan_etcd(&query, from, Instant::now() + 2 * HOLD_INTERVAL).await;
         sleep(HOLD_INTERVAL).await;

@@ -5,13 +5,13 @@
 
 use super::EtcdService;
 use super::create::{Activity, Watch};
-use crate::failpoint::{Failpoint, failpoint};
 use crate::service::etcd::convert::key_value;
 use crate::service::watch::Batch;
 use mareedb_api::{ApiError, ErrorCode, etcd as pb};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::etcd::RESPONSE_BYTES_MAX;
 use mareedb_ipc::wire::stable::local_query::{Change, Position};
+use mareedb_planted::planted;
 use pb::event::EventType;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -86,8 +86,8 @@ impl Watch {
         // is read again from its start.
         drop(changes);
         let (revision, start) = (cursor.revision, Position::after(cursor.last_complete_revision()));
-        let after = if failpoint(Failpoint::FirstPartLost) { cursor } else { start };
-        Box::pin(self.large_message(service, revision, after, None)).await.map(Some)
+        planted!(FirstPartLost => let start = cursor);
+        Box::pin(self.large_message(service, revision, start, None)).await.map(Some)
     }
 
     /// Returns the next fragment or part of a large revision.

@@ -6,9 +6,9 @@
 //! have also reached the highest revision that one of them has sent (ETCD-7).
 
 use super::create::Watch;
-use crate::failpoint::{Failpoint, failpoint};
 use crate::service::watch::UNBOUNDED;
 use mareedb_ipc::wire::Revision;
+use mareedb_planted::planted;
 use std::collections::HashMap;
 
 /// A progress request that has not been answered. No watch may be added to its stream in the meantime.
@@ -31,10 +31,13 @@ impl ProgressRequest {
         loop {
             let has_reached = |id: &mut i64| watches.get(id).is_none_or(|it| it.subscription.has_reached(self.target));
             while self.lagging.pop_if(has_reached).is_some() {}
-            if !self.lagging.is_empty() && !failpoint(Failpoint::ProgressOvertakesEvents) {
+            let is_waiting = !self.lagging.is_empty();
+            planted!(ProgressOvertakesEvents => let is_waiting = false);
+            if is_waiting {
                 return None;
             }
-            if sent <= self.target || failpoint(Failpoint::EventsOvertakeProgress) {
+            planted!(EventsOvertakeProgress => return Some(self.target));
+            if sent <= self.target {
                 return Some(self.target);
             }
             *self = ProgressRequest { until: sent, ..ProgressRequest::new(sent, watches) };

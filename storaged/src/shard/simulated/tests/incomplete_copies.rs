@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::io::SimDisk;
-use crate::log::failpoint::{Failpoint, plant};
 use crate::log::tests::seeds;
+use mareedb_planted::{Fault, plant};
 use std::fs;
 use std::panic::catch_unwind;
 
@@ -323,11 +323,11 @@ fn copies_of_crash_images_are_complete_or_rejected() {
     assert!(!all || (rejected > 20 && started > 4), "{rejected}, {started}");
 }
 
-/// LOG-10: the failpoint reproduces the behaviour of version 0.1.
+/// LOG-10: the planted fault reproduces the behaviour of version 0.1.
 #[test]
 fn detects_a_missing_tail_mistaken_for_a_snapshot() {
     let found = (1..=SEEDS).find(|seed| {
-        plant(Some(Failpoint::Ahead));
+        plant(Some(Fault::LostTailAccepted));
         let result = catch_unwind(|| run(*seed, &mut Stats::default()));
         plant(None);
         result.is_err()

@@ -5,19 +5,20 @@ use crate::state::apply::batch::Batch;
 use crate::state::apply::txn::{Abort, validation};
 use crate::state::apply::{ApplyContext, expiry};
 use crate::state::error::StoreError;
-use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::keys;
 use crate::state::records::Lease;
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::OpResult;
 use mareedb_ipc::wire::stable::etcd::{EtcdResult, Rejection, Restriction};
+use mareedb_planted::planted;
 use std::ops::Bound;
 
 /// Returns a live lease that the caller may use (ETCD-4).
 pub(super) fn usable(batch: &Batch, id: u64, restriction: Option<&Restriction>) -> Result<Lease, Failure> {
     let lease = expiry::live_lease(batch, id)?.ok_or(Rejection::LeaseNotFound)?;
-    if let Some(Restriction { user, prefixes }) = restriction.filter(|_| !failpoint(Failpoint::EtcdLeasesShared)) {
+    planted!(EtcdLeasesShared => return Ok(lease));
+    if let Some(Restriction { user, prefixes }) = restriction {
         let has_other_owner = !lease.user.is_empty() && lease.user != *user;
         if has_other_owner || has_key_outside(batch, id, prefixes)? {
             return Err(Rejection::LeaseForbidden.into());

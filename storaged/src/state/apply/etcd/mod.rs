@@ -10,11 +10,11 @@ use super::batch::Batch;
 use super::txn::Abort;
 use super::{ApplyContext, bulk_delete, restore};
 use crate::state::error::StoreError;
-use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::records::{EtcdState, StateRecord};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, Op, OpResult, Outcome, Txn, TxnResult, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, LOST_REVISIONS_MAX, Rejection};
+use mareedb_planted::planted;
 
 /// The reason why a request had no effect.
 enum Failure {
@@ -108,7 +108,8 @@ fn at_next_revision<T>(batch: &mut Batch, write: impl FnOnce(&mut Batch) -> Resu
     let before = batch.state.clock;
     batch.state.clock = before.next();
     let result = write(batch);
-    if batch.written.is_empty() && !failpoint(Failpoint::EtcdRevisionsSkipped) {
+    planted!(EtcdRevisionsSkipped => return result);
+    if batch.written.is_empty() {
         batch.state.clock = before;
     }
     result

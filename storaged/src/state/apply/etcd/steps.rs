@@ -13,7 +13,6 @@ use crate::state::apply::txn::{Abort, validation};
 use crate::state::apply::write::{self, Cause};
 use crate::state::apply::{ApplyContext, bulk_delete};
 use crate::state::error::StoreError;
-use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::keys::{self, BOUND_BYTES_MAX};
 use crate::state::read::stored::Stored;
 use bytes::Bytes;
@@ -26,6 +25,7 @@ use mareedb_ipc::wire::stable::etcd::{
     StepResult, lease_of,
 };
 use mareedb_ipc::wire::stable::expiry::Expiry;
+use mareedb_planted::planted;
 
 /// Maximum encoded size of a step's result without its items.
 const RESULT_BYTES: usize = 16;
@@ -63,7 +63,9 @@ pub(super) fn execute(
 fn atomically(batch: &mut Batch, run: impl FnOnce(&mut Batch) -> Result<(), Failure>) -> Result<(), Failure> {
     batch.set_savepoint();
     let result = run(batch);
-    if result.is_ok() || failpoint(Failpoint::EtcdStepsKept) {
+    let is_kept = result.is_ok();
+    planted!(EtcdStepsKept => let is_kept = true);
+    if is_kept {
         batch.release_savepoint();
     } else {
         batch.roll_back();

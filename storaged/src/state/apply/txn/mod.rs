@@ -14,7 +14,7 @@ use mareedb_config::bounds;
 use mareedb_ipc::wire::stable::command::{
     Compare, CompareOp, CompareTarget, Item, Op, OpResult, Outcome, Txn, TxnResult, WATCH_LEVEL,
 };
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use validation::OPERATIONS_MAX;
 
 /// Maximum size of a transaction's outcome: enough for the largest value under the default settings, plus keys.
@@ -57,10 +57,11 @@ pub(super) fn transact(
     // so its epoch is checked instead.
     let partition = &batch.state.partition;
     let needs_epoch = partition.range.is_none() || txn.ops().any(|op| op.keys().is_none());
-    if (needs_epoch && epoch != context.range.epoch && !failpoint(Failpoint::EpochIgnored))
-        || (!txn.is_within(context.range) && !failpoint(Failpoint::ForeignKeysWritten))
-        || (partition.is_frozen() && !failpoint(Failpoint::SplitUnfrozen))
-    {
+    let (is_within, is_frozen) = (txn.is_within(context.range), partition.is_frozen());
+    planted!(EpochIgnored => let needs_epoch = false);
+    planted!(ForeignKeysWritten => let is_within = true);
+    planted!(SplitUnfrozen => let is_frozen = false);
+    if (needs_epoch && epoch != context.range.epoch) || !is_within || is_frozen {
         return Ok(Outcome::WrongEpoch { epoch: context.range.epoch });
     }
     if batch.state.level < WATCH_LEVEL && (txn.needs_watch_level() || !batch.user.is_empty()) {

@@ -4,9 +4,9 @@
 //! get those events, so garbage collection follows the compaction point only after a grace period. The gateway rejects
 //! new watches by the compaction point itself.
 
-use crate::state::failpoint::{Failpoint, failpoint};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::etcd::HOLD_MS;
+use mareedb_planted::planted;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -33,9 +33,8 @@ impl DelayedCompaction {
 
     /// Keeps the effective point from passing `revision` for [`HOLD_MS`] (ETCD-12).
     pub(crate) fn hold(&mut self, revision: Revision, now: Instant) {
-        if !failpoint(Failpoint::HoldIgnored) {
-            self.holds.insert(revision, now);
-        }
+        planted!(HoldIgnored => return);
+        self.holds.insert(revision, now);
     }
 
     /// Records the current compaction point in a round of garbage collection, and returns the effective one.

@@ -11,7 +11,7 @@ use crate::state::replica::Replica;
 use crate::state::tree::{Changes, Pin};
 use crate::state::{keys, records};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use std::collections::VecDeque;
 use std::ops::Bound;
 
@@ -74,10 +74,7 @@ impl Replica {
             }
             self.gc_progress.lock().advance(oldest, (newest, seqno));
         }
-        if failpoint(Failpoint::HistoryEarly) {
-            let revision = newest;
-            self.tree().set_horizon(CompactionHorizon { revision, seqno });
-        }
+        planted!(HistoryEarly => self.tree().set_horizon(CompactionHorizon { revision: newest, seqno }));
         let horizon = self.gc_progress.lock().horizon();
         if self.tree().newly_expired_bytes(horizon) >= FLUSH_BYTES {
             self.flush_for_cleanup()?;

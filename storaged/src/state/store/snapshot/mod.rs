@@ -24,7 +24,8 @@ use mareedb_ipc::wire::stable::command::Rules;
 use mareedb_ipc::wire::stable::log::{KeyRange, SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::stable::tamperlock::IntegrityStatus;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, encode};
-use mareedb_ipc::world::{Failpoint, failpoint, now};
+use mareedb_ipc::world::now;
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use sealed::{Hashing, SealCheck};
 use std::ops::Bound;
@@ -124,9 +125,7 @@ impl IncomingSnapshot {
         let mut totals = self.totals.clone();
         let mut changes = Changes::new();
         for (key, value) in entries {
-            if failpoint(Failpoint::SnapshotWithoutSessions) && matches!(key[..], [b'o' | b'r', ..]) {
-                continue;
-            }
+            planted!(SnapshotWithoutSessions if matches!(key[..], [b'o' | b'r', ..]) => continue);
             if key[..] <= last_key[..] {
                 return Err(invalid_snapshot("keys are not in order"));
             }
@@ -176,10 +175,9 @@ impl IncomingSnapshot {
         if last.is_some_and(|at| at.index == u64::MAX) {
             return Err(invalid_snapshot("the applied index is at its maximum, so no entry could follow"));
         }
-        if !failpoint(Failpoint::SnapshotWithoutSessions) {
-            let checked = self.totals.check(&state);
-            checked.map_err(|message| invalid_snapshot(&message))?;
-        }
+        let checked = self.totals.check(&state);
+        planted!(SnapshotWithoutSessions => let checked = Ok(()));
+        checked.map_err(|message| invalid_snapshot(&message))?;
         if let Some(seal) = &self.seal {
             seal.check(&state).map_err(invalid_snapshot)?;
         }

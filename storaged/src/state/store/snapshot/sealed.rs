@@ -17,7 +17,7 @@ use bytes::Bytes;
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
 use mareedb_ipc::wire::stable::tamperlock::Head;
 use mareedb_ipc::wire::{GroupId, RandomId, encode};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -67,7 +67,8 @@ impl SealCheck {
 
     /// Verifies the root. Must be called after the last pair.
     pub(super) fn check(&self, state: &StateRecord) -> Result<(), &'static str> {
-        if self.tree.head(state) == self.expected || failpoint(Failpoint::SnapshotBelieved) {
+        planted!(SnapshotBelieved => return Ok(()));
+        if self.tree.head(state) == self.expected {
             return Ok(());
         }
         Err("BFT-6: its key-value pairs do not have the root that the validators computed")

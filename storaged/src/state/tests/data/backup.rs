@@ -117,7 +117,7 @@ fn restored_group_matches_the_backup_and_accepts_writes() {
 
 #[test]
 fn restore_test_detects_planted_fault() {
-    assert_detects(Failpoint::RestoreKeepsClock, restored_group_matches_the_backup_and_accepts_writes);
+    assert_detects(Fault::RestoreKeepsClock, restored_group_matches_the_backup_and_accepts_writes);
 }
 
 #[test]

@@ -117,7 +117,7 @@ fn etcd_restore_continues_at_its_revision_with_earlier_ones_compacted() {
 
 #[test]
 fn etcd_restore_test_detects_planted_fault() {
-    assert_detects(Failpoint::RestoreKeepsClock, etcd_restore_continues_at_its_revision_with_earlier_ones_compacted);
+    assert_detects(Fault::RestoreKeepsClock, etcd_restore_continues_at_its_revision_with_earlier_ones_compacted);
 }
 
 #[test]

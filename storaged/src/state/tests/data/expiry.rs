@@ -172,8 +172,8 @@ fn lease_7_a_key_that_leaves_or_enters_the_queue_of_a_lock_gets_a_new_token() {
 
 #[test]
 fn lease_tests_detect_planted_faults() {
-    assert_detects(Failpoint::RenewalsIgnored, late_renewal_succeeds_if_logged_before_the_expiry);
-    assert_detects(Failpoint::LeasesBeginAnew, leader_changes_neither_shorten_nor_restart_ttls);
-    assert_detects(Failpoint::LockTokensKept, lease_7_a_key_that_leaves_or_enters_the_queue_of_a_lock_gets_a_new_token);
-    assert_detects(Failpoint::EndingRenewed, lease_is_invalid_while_its_keys_are_removed_in_batches);
+    assert_detects(Fault::RenewalsIgnored, late_renewal_succeeds_if_logged_before_the_expiry);
+    assert_detects(Fault::LeasesBeginAnew, leader_changes_neither_shorten_nor_restart_ttls);
+    assert_detects(Fault::LockTokensKept, lease_7_a_key_that_leaves_or_enters_the_queue_of_a_lock_gets_a_new_token);
+    assert_detects(Fault::EndingRenewed, lease_is_invalid_while_its_keys_are_removed_in_batches);
 }

@@ -2,13 +2,13 @@
 //! entries, the store is flushed, compacted, restarted and copied.
 
 use super::*;
-use crate::state::failpoint::{Failpoint, PLANTED};
 use harness::Harness;
 use mareedb_ipc::wire::stable::command::{Item, Move, Order, Take};
 use mareedb_ipc::wire::stable::expiry::{Expiry, KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::local_query::{
     Change, ChangeKind, LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse,
 };
+use mareedb_planted::{Fault, plant};
 use reference::{GRACE_MS, Model, is_within};
 use steps::SeededRng;
 
@@ -45,12 +45,12 @@ fn run_seed(seed: u64) {
     harness.check_digest();
 }
 
-/// Asserts that a test fails with this failpoint.
-fn assert_detects(failpoint: Failpoint, test: fn()) {
-    PLANTED.set(Some(failpoint));
+/// Asserts that a test fails with this planted fault.
+fn assert_detects(fault: Fault, test: fn()) {
+    plant(Some(fault));
     let failed = std::panic::catch_unwind(test).is_err();
-    PLANTED.set(None);
-    assert!(failed, "{failpoint:?} was not detected");
+    plant(None);
+    assert!(failed, "{fault:?} was not detected");
 }
 
 #[test]
@@ -74,9 +74,7 @@ fn sealed_snapshot_contains_everything_except_history() {
 
 #[test]
 fn change_checks_detect_planted_faults() {
-    for failpoint in
-        [Failpoint::ChangesUnchecked, Failpoint::ChangesEarly, Failpoint::ProgressByClock, Failpoint::CursorGoesBack]
-    {
-        assert_detects(failpoint, all_responses_match_the_model);
+    for fault in [Fault::ChangesUnchecked, Fault::ChangesEarly, Fault::ProgressByClock, Fault::CursorGoesBack] {
+        assert_detects(fault, all_responses_match_the_model);
     }
 }

@@ -5,7 +5,6 @@ mod replica;
 
 use super::{EtcdError, NO_WATCH, Part};
 use crate::auth::Caller;
-use crate::failpoint::{Failpoint, PLANTED};
 use crate::service::Services;
 use futures::channel::mpsc;
 use futures::stream::BoxStream;
@@ -13,6 +12,7 @@ use futures::{StreamExt, poll};
 use mareedb_api::etcd as pb;
 use mareedb_config::Config;
 use mareedb_ipc::wire::Revision;
+use mareedb_planted::{Fault, plant};
 use pb::watch_request::RequestUnion;
 use prost::Message;
 use replica::Replica;
@@ -143,9 +143,9 @@ async fn watch_under_load() -> Result<(), &'static str> {
 #[tokio::test]
 async fn etcd_5_a_client_can_resume_after_any_message_without_gaps_or_duplicates() {
     assert_eq!(watch_under_load().await, Ok(()));
-    PLANTED.set(Some(Failpoint::FirstPartLost));
+    plant(Some(Fault::FirstPartLost));
     assert_eq!(watch_under_load().await, Err("wrong events"));
-    PLANTED.set(Some(Failpoint::EventsOvertakeProgress));
+    plant(Some(Fault::EventsOvertakeProgress));
     assert_eq!(watch_under_load().await, Err("wrong progress"));
 }
 
@@ -167,14 +167,14 @@ async fn progress_after_change(key: &'static str) -> Vec<String> {
 #[tokio::test]
 async fn etcd_6_progress_never_overtakes_an_event() {
     assert_eq!(progress_after_change("a").await, ["0: 1 up to 2", "-1: 0 up to 2", "-1: 0 up to 2"]);
-    PLANTED.set(Some(Failpoint::ProgressOvertakesEvents));
+    plant(Some(Fault::ProgressOvertakesEvents));
     assert_eq!(progress_after_change("a").await[0], "-1: 0 up to 2");
 }
 
 #[tokio::test]
 async fn etcd_7_progress_arrives_even_if_no_watched_key_changes() {
     assert_eq!(progress_after_change("b").await, ["-1: 0 up to 2"; 2]);
-    PLANTED.set(Some(Failpoint::ProgressNeedsEvent));
+    plant(Some(Fault::ProgressNeedsEvent));
     assert_eq!(progress_after_change("b").await, [""; 0]);
 }
 

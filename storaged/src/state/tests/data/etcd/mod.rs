@@ -258,9 +258,9 @@ fn a_reused_lease_id_belongs_to_its_new_owner() {
 
 #[test]
 fn etcd_checks_detect_planted_faults() {
-    assert_detects(Failpoint::EtcdRevisionsSkipped, only_a_change_of_keys_consumes_a_revision);
-    assert_detects(Failpoint::LeasesBeginAnew, outages_and_elections_restart_a_lease_but_add_at_most_its_ttl);
-    assert_detects(Failpoint::EtcdStepsKept, a_rejected_request_leaves_no_writes);
-    assert_detects(Failpoint::EtcdBoundaryDropped, compaction_drops_old_versions_and_keeps_the_events_of_its_revision);
-    assert_detects(Failpoint::EtcdLeasesShared, a_reused_lease_id_belongs_to_its_new_owner);
+    assert_detects(Fault::EtcdRevisionsSkipped, only_a_change_of_keys_consumes_a_revision);
+    assert_detects(Fault::LeasesBeginAnew, outages_and_elections_restart_a_lease_but_add_at_most_its_ttl);
+    assert_detects(Fault::EtcdStepsKept, a_rejected_request_leaves_no_writes);
+    assert_detects(Fault::EtcdBoundaryDropped, compaction_drops_old_versions_and_keeps_the_events_of_its_revision);
+    assert_detects(Fault::EtcdLeasesShared, a_reused_lease_id_belongs_to_its_new_owner);
 }

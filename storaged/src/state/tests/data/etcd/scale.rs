@@ -378,7 +378,7 @@ fn each_lease_ends_in_exactly_one_revision_of_its_own() {
 
 #[test]
 fn scale_checks_detect_planted_faults() {
-    assert_detects(Failpoint::CountsMissDeletion, counts_lists_and_events_agree_at_every_revision);
-    assert_detects(Failpoint::HoldIgnored, items_that_do_not_fit_in_an_outcome_stay_readable_despite_a_compaction);
-    assert_detects(Failpoint::LeasesShareRevision, each_lease_ends_in_exactly_one_revision_of_its_own);
+    assert_detects(Fault::CountsMissDeletion, counts_lists_and_events_agree_at_every_revision);
+    assert_detects(Fault::HoldIgnored, items_that_do_not_fit_in_an_outcome_stay_readable_despite_a_compaction);
+    assert_detects(Fault::LeasesShareRevision, each_lease_ends_in_exactly_one_revision_of_its_own);
 }

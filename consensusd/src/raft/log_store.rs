@@ -164,6 +164,7 @@ impl LogStore {
         }
         inner.marks.truncate(keep);
         inner.last = last;
+        inner.assert_tail_is_contiguous(self.group);
         let durable = inner.durable.load(Ordering::Relaxed).min(keep);
         inner.durable = Arc::new(AtomicU64::new(durable));
     }
@@ -233,6 +234,16 @@ impl Inner {
             let dropped = self.tail.pop_front().map_or(0, |(_, size)| size);
             self.tail_bytes -= dropped;
         }
+        self.assert_tail_is_contiguous(group);
+    }
+
+    /// Readers find a cached entry by its offset, so a gap would give them the wrong one.
+    fn assert_tail_is_contiguous(&self, group: GroupId) {
+        let cached_last = self.tail.front().map(|(first, _)| first.log_id.index + (self.tail.len() as u64 - 1));
+        assert!(
+            cached_last.is_none() || cached_last == self.last.map(|last| last.index),
+            "RAFT-2: the cached entries of {group} do not end with its last entry"
+        );
     }
 }
 
@@ -485,6 +496,7 @@ impl RaftLogStorage<C> for LogStore {
         if inner.last.is_none_or(|last| last.index < upto.index) {
             inner.last = Some(upto);
         }
+        inner.assert_tail_is_contiguous(self.group);
         Ok(())
     }
 }

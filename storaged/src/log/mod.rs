@@ -338,6 +338,7 @@ impl Log {
         let location = Location { segment, offset: self.offset, bytes: bytes.len(), lsn };
         self.offset += bytes.len() as u64;
         assert!(self.offset <= self.open_bytes(), "LOG-2: batch {lsn} extends past the end of segment {segment}");
+        assert!(bytes.len().is_multiple_of(batch::BLOCK), "LOG-2: batch {lsn} would share a block with the next one");
         self.hints.push(Hint::of(&batch, location));
         let write = Write { lsn, location, bytes };
         (write, batch.records)
@@ -369,7 +370,11 @@ impl Log {
     }
 
     /// Reports that a batch is on disk, and returns the LSN up to which the log is now durable (LOG-1).
+    ///
+    /// # Panics
+    /// Panics if the batch was never issued.
     pub fn written(&mut self, lsn: u64) -> u64 {
+        assert!(lsn <= self.issued(), "LOG-1: batch {lsn} was written, but never issued");
         self.written.insert(lsn);
         planted!(GapAcknowledged => self.durable = self.durable.max(lsn));
         while self.written.remove(&(self.durable + 1)) {

@@ -39,11 +39,10 @@ struct Pin {
 impl Drop for Pin {
     fn drop(&mut self) {
         let mut pins = self.pins.0.lock();
-        if let Some(count) = pins.get_mut(&self.segment) {
-            *count -= 1;
-            if *count == 0 {
-                pins.remove(&self.segment);
-            }
+        let count = pins.get_mut(&self.segment).expect("LOG-7: a segment stays pinned while a plan refers to it");
+        *count -= 1;
+        if *count == 0 {
+            pins.remove(&self.segment);
         }
     }
 }

@@ -33,7 +33,8 @@ pub(in crate::replica) struct StampedBatch {
 impl Drop for StampedBatch {
     fn drop(&mut self) {
         let in_flight = &mut self.floor.state.lock().in_flight;
-        if let Some(count) = in_flight.remove(&self.revision).filter(|count| *count > 1) {
+        let count = in_flight.remove(&self.revision).expect("PART-10: a stamped batch is counted until it completes");
+        if count > 1 {
             in_flight.insert(self.revision, count - 1);
         }
         self.floor.completed.notify_waiters();

@@ -164,6 +164,7 @@ impl Engine {
 
     /// Makes a batch visible (SM-1).
     pub(super) fn publish(&self, seqno: u64) {
+        assert!(seqno < self.next_seqno.load(Ordering::Relaxed), "SM-1: batch {seqno} was never allocated");
         self.visible.store(seqno + 1, Ordering::Release);
     }
 

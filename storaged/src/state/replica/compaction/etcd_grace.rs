@@ -41,6 +41,7 @@ impl DelayedCompaction {
     pub(crate) fn advance(&mut self, compacted: Revision, now: Instant) -> Revision {
         self.holds.retain(|_, used| now.saturating_duration_since(*used) < Duration::from_millis(HOLD_MS));
         if let Some((due, _)) = self.pending.take_if(|(_, seen)| now.saturating_duration_since(*seen) >= GRACE) {
+            assert!(due > self.effective, "ETCD-12: the effective compaction point must not move backwards");
             self.effective = self.holds.range(self.effective..).next().map_or(due, |(held, _)| due.min(*held));
         }
         if compacted > self.effective {

@@ -9,8 +9,9 @@ use crate::members::requests::{self, Add, NewNode};
 use crate::members::{Metadata, NodeState, Observation, Observations, voters};
 use crate::partitions::requests::Decision;
 
+use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::{Gauge, planted};
+use mareedb_planted::planted;
 
 use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::stable::members::{
@@ -311,7 +312,8 @@ impl Host {
         // fails. Frames that arrive right after the request may also be from that run.
         let sender = self.sender_addr(&hello).map_or(reached, |addr| self.peers.get(&addr));
         let is_current = sender.and_then(|peer| peer.received_at).is_some_and(|at| at >= since + PING_MS);
-        if state == Some(NodeState::Member) && !is_current && !planted("stale-hello") {
+        planted!(StaleHello => let is_current = true);
+        if state == Some(NodeState::Member) && !is_current {
             return Err(not_ready(&format!("{} has not responded at {addr} since the request arrived", node.name)));
         }
         let report = reached.filter(|peer| peer.reported_at >= since).and_then(|peer| peer.report.clone());
@@ -333,7 +335,8 @@ impl Host {
         // A request with a short timeout cannot wait for a later report.
         let trusted_from = (since + PING_MS).min(request.deadline.saturating_sub(2 * PING_MS));
         let may_be_stale = report.is_some() && reached.is_some_and(|peer| peer.reported_at < trusted_from);
-        if is_new && may_be_stale && !planted("stale-report") {
+        planted!(StaleReport => let may_be_stale = false);
+        if is_new && may_be_stale {
             return Err(not_ready(&format!("{} has not confirmed its state since the request arrived", node.name)));
         }
         Ok(NewNode { hello, report })

@@ -14,7 +14,7 @@ use mareedb_ipc::wire::stable::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::storage::ToStorage;
 use mareedb_ipc::wire::{NodeId, RandomId, encode};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use std::collections::BTreeSet;
 
 pub(super) struct Cluster {
@@ -177,11 +177,8 @@ impl Cluster {
         let known = self.members().iter().find(|member| member.id == id);
         let removed = self.metadata.as_ref().is_some_and(|metadata| metadata.is_removed(id));
         let is_same = |known: &Member| known.info.incarnation == node.incarnation && known.info.name == node.name;
-        let is_accepted = match known {
-            Some(known) => is_same(known),
-            None => !failpoint(Failpoint::StrangersRefused),
-        };
-        node.cluster == Some(formed.cluster) && !removed && is_accepted
+        planted!(StrangersRefused if known.is_none() => return false);
+        node.cluster == Some(formed.cluster) && !removed && known.is_none_or(is_same)
     }
 
     /// Whether a member has reported that this node was removed.

@@ -17,7 +17,7 @@ use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -73,9 +73,9 @@ impl Host {
         // restarted in that term, it must also have applied everything that was in its log.
         let applied = meta.and_then(Replica::applied);
         let applied = applied.filter(|applied| {
+            planted!(RowsOutdated => return true);
             let has_applied_all = |meta: &Replica| meta.raft().not_before_restart(*applied) == *applied;
-            let is_newest = Some(applied.term) == term && meta.is_some_and(has_applied_all);
-            is_newest || failpoint(Failpoint::RowsOutdated)
+            Some(applied.term) == term && meta.is_some_and(has_applied_all)
         });
         !is_recovering
             && self.groups.are_complete()
@@ -242,7 +242,8 @@ impl Host {
         }
         // Without a majority, each of the following steps would fail, and be logged and repeated until it returns.
         let has_majority = self.groups.get(META_GROUP).is_some_and(|meta| meta.raft().has_contact());
-        if !has_majority && !failpoint(Failpoint::RowsOutdated) {
+        planted!(RowsOutdated => let has_majority = true);
+        if !has_majority {
             return;
         }
         if let Some(next) =
@@ -441,9 +442,8 @@ impl Host {
 /// Confirms with a majority that the metadata read at index `read_at` is still current (MEM-8). Another node may now
 /// lead the meta group and have written newer metadata.
 pub(super) async fn confirm_metadata(meta: &Replica, read_at: Option<u64>) -> Result<(), String> {
-    if !failpoint(Failpoint::RowsOutdated)
-        && Some(meta.confirmed_index().await.map_err(|error| error.to_string())?) > read_at
-    {
+    planted!(RowsOutdated => return Ok(()));
+    if Some(meta.confirmed_index().await.map_err(|error| error.to_string())?) > read_at {
         return Err("the metadata is out of date".into());
     }
     Ok(())

@@ -51,8 +51,8 @@ use events::Event;
 use groups::Groups;
 use leadership::Leadership;
 use mareedb_config::Config;
-use mareedb_ipc::world::{Failpoint, failpoint};
 use mareedb_ipc::{Gauge, RingError, Sender, StatusPageReader, StatusPageWriter};
+use mareedb_planted::planted;
 use metadata::MetadataSync;
 use reachability::Reachability;
 use recovery::Recovery;
@@ -230,9 +230,11 @@ impl Host {
 
     fn replica_started(&mut self, replica: Replica) {
         tracing::info!(group = %replica.group(), replica = %replica.id(), "replica started");
-        if !failpoint(Failpoint::StartedUnapplied) {
+        let catch_up = || {
+            planted!(StartedUnapplied => return);
             replica.apply_again();
-        }
+        };
+        catch_up();
         replica.set_candidacy(self.candidacy());
         if self.groups.has_record(replica.group()) {
             replica.raft().stop_timers();

@@ -6,10 +6,10 @@ use crate::messages::node_report::NodeReport;
 use crate::rpc::frame::{Frame, Request, Response, Route};
 use crate::rt;
 use mareedb_ipc::RingError;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::peer::{DownReason, PeerChannel, PeerIn};
 use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::{decode, decode_record};
+use mareedb_planted::planted;
 
 impl Host {
     /// Handles a batch of peer messages. Returns `true` if the rings are drained.
@@ -174,7 +174,8 @@ impl Host {
     fn request_received(&mut self, from: &PeerHello, member: Option<&str>, route: Route, call: u64, request: Request) {
         // FORM-2: the cluster in the sender's hello must match as well as the one in the frame.
         let cluster = from.identity.cluster;
-        let is_foreign = cluster.is_some_and(|cluster| cluster != route.cluster) && !planted("any-cluster");
+        let is_foreign = cluster.is_some_and(|cluster| cluster != route.cluster);
+        planted!(AnyCluster => let is_foreign = false);
         let is_accepted = !is_foreign && self.recovered_without.is_none();
         if let (Request::Chain(request), Some(addr), true) = (&request, member, is_accepted) {
             return self.chain_requested(addr, route, call, request.clone());

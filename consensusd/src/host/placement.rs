@@ -8,11 +8,12 @@ use crate::members::{InitialCluster, PartitionRecord};
 use crate::replica::Replica;
 use crate::replica::start::{Start, has_no_log, start_replica};
 use crate::rt;
+use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::gateway::FromConsensus;
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::storage::ToStorage;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, ReplicaId};
-use mareedb_ipc::{Gauge, planted};
+use mareedb_planted::planted;
 use std::time::Duration;
 
 /// How long a new replica waits for its local parent to apply the split before it falls back to a snapshot.
@@ -116,7 +117,8 @@ impl Host {
         // The record stays pending until a leader of the group reports, and electing one may need this replica's vote.
         // A finished split also proves that a majority holds the state.
         let has_finished = state.is_some_and(|state| state.last_split == Some((group, None)) && !state.is_splitting);
-        let is_held = !record.is_pending || (has_finished && !planted("finished-split-ignored"));
+        planted!(FinishedSplitIgnored => let has_finished = false);
+        let is_held = !record.is_pending || has_finished;
         if !(is_held || group.is_etcd())
             || self.is_sole_survivor()
             || (may_be_cloned && self.groups.waited_ms(group, now) < PARENT_MS)

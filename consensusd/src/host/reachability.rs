@@ -12,11 +12,10 @@ use super::Host;
 use crate::replica::Replica;
 use crate::rpc::peers::PEERS_MAX;
 use mareedb_config::TlsMode;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, PeerHello};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{META_GROUP, NodeId};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time without a known leader after which a node may have missed a membership change.
@@ -183,10 +182,10 @@ impl Host {
             return None;
         }
         let addr = known.unwrap_or_else(|| sender.addr.clone());
-        if let Some(id) = sender.id.filter(|_| failpoint(Failpoint::CopyCounts)) {
+        planted!(CopyCounts => if let Some(id) = sender.id {
             self.rpc.addresses().moved(id, &sender.addr);
             return Some(sender.addr.clone());
-        }
+        });
         self.peers.is_run(&addr, from.start).then_some(addr)
     }
 
@@ -211,10 +210,11 @@ impl Host {
     /// Whether the meta replica is quarantined and `sender` is a member of its group (MEM-2). Such a replica cannot
     /// read the metadata, yet its rebuild may need the members that only the metadata would have named.
     fn is_member_in_quarantine(&self, sender: &NodeIdentity) -> bool {
+        planted!(AddedMembersUnknown => return false);
         let (Some(meta), Some(node)) = (self.groups.get(META_GROUP), sender.id) else {
             return false;
         };
-        if self.tamperlock.quarantine(META_GROUP).is_none() || planted("added-members-unknown") {
+        if self.tamperlock.quarantine(META_GROUP).is_none() {
             return false;
         }
         let members = meta.raft().members();

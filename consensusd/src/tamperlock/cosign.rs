@@ -10,9 +10,9 @@ use crate::rt;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::tamperlock::{Head, SignedHead};
 use mareedb_ipc::wire::tamperlock::{ChainError, Cosigned, Signer};
+use mareedb_planted::planted;
 use std::time::Duration;
 
 /// The groups that sign for a partition whose voters differ from the cluster's.
@@ -88,7 +88,8 @@ fn has_majority(replicas: &[Member], signers: &[Signer], is_valid: impl Fn(&Byte
     let has_signed = |replica: &&Member| {
         let signer = signers.iter().find(|signer| signer.node == replica.node);
         let signature = signer.and_then(|signer| signer.signature.as_ref());
-        signature.is_some_and(|signature| is_valid(signature, &replica.public_key) || planted("any-signature"))
+        planted!(AnySignature => return signature.is_some());
+        signature.is_some_and(|signature| is_valid(signature, &replica.public_key))
     };
     replicas.iter().filter(|it| it.is_voter).filter(has_signed).count() >= majority(replicas)
 }

@@ -2,10 +2,10 @@
 
 use super::{Member, majority, signed_size};
 use crate::messages::tamperlock::ChainReport;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::stable::tamperlock::{Difference, IntegrityStatus, Quarantine, QuarantineCause};
 use mareedb_ipc::wire::tamperlock::Healing;
+use mareedb_planted::planted;
 
 /// A replica that is quarantined again within this time waits for an operator, because the rebuild did not fix it.
 const RECURRENCE_MS: u64 = 86_400_000;
@@ -79,7 +79,8 @@ pub fn sources(
 /// TL-8: returns the nodes that may have the same wrong data as a replica that was outvoted at a seal. The chain does
 /// not reveal such data, so a node is cleared only if it agrees with a majority on that seal or a later one.
 pub fn suspects(members: &[Member], quarantine: &Quarantine) -> Vec<NodeId> {
-    let Some(Difference::Seal(lost)) = quarantine.cause.difference().filter(|_| !planted("source-unsealed")) else {
+    planted!(SourceUnsealed => return Vec::new());
+    let Some(Difference::Seal(lost)) = quarantine.cause.difference() else {
         return Vec::new();
     };
     let seal_of = |report: &ChainReport| Some(report.seal.as_ref()?.head).filter(|head| head.size >= lost.size);

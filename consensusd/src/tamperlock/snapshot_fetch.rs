@@ -9,11 +9,11 @@ use crate::replica::{AcceptPolicy, Replica, SnapshotSources};
 use crate::rt;
 use bytes::Bytes;
 use futures::future::join;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::stable::tamperlock::{Difference, Head, Quarantine};
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{NodeId, RandomId};
+use mareedb_planted::planted;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -155,7 +155,8 @@ impl SnapshotFetch {
 
     /// TL-5: checks that the snapshot extends past the divergence and that a majority of the voters has its root.
     fn check(&self, head: Head, ballots: &[Ballot], majority: usize) -> Result<(), String> {
-        if self.quarantine.order.is_some_and(|it| it.from.is_some()) || planted("snapshot-unconfirmed") {
+        planted!(SnapshotUnconfirmed => return Ok(()));
+        if self.quarantine.order.is_some_and(|it| it.from.is_some()) {
             return Ok(());
         }
         let needed = match self.quarantine.cause.difference() {

@@ -1,10 +1,9 @@
 //! Tallies the replicas' roots for one tree and identifies the replicas that differ from the majority (TL-2, TL-3).
 
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::stable::tamperlock::{Difference, Hash};
 use mareedb_ipc::wire::tamperlock::Mismatch;
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 
 /// The root reported by a serving replica.
 #[derive(Clone, Copy, Debug)]
@@ -23,7 +22,8 @@ impl Ballot {
     /// TL-3: whether the ballot counts towards a majority. An unconfirmed copy only mirrors its source. If it counted,
     /// a corrupt replica and its copy could outvote the correct one.
     pub fn is_witness(&self) -> bool {
-        self.is_voter && (!self.is_unconfirmed || failpoint(Failpoint::CopiesOutvote))
+        planted!(CopiesOutvote => return self.is_voter);
+        self.is_voter && !self.is_unconfirmed
     }
 }
 
@@ -40,7 +40,7 @@ pub fn mismatch(ballots: &[Ballot], majority: usize, difference: Difference) -> 
     if ballots.is_sorted_by(|one, next| one.root == next.root) {
         return None;
     }
-    let majority = if planted("absent-voters-ignored") { ballots.len() / 2 + 1 } else { majority };
+    planted!(AbsentVotersIgnored => let majority = ballots.len() / 2 + 1);
     let winning_root = majority_root(ballots, majority);
     let divergent = ballots.iter().filter(|ballot| Some(ballot.root) != winning_root);
     Some(Mismatch {

@@ -9,7 +9,7 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use mareedb_api::{AGE_HEADER, ApiError, EXPIRES_HEADER, ErrorCode, LEASE_HEADER, REVISION_HEADER};
-use mareedb_ipc::planted;
+use mareedb_planted::planted;
 use std::net::IpAddr;
 
 const FETCH_SITE: &str = "sec-fetch-site";
@@ -102,8 +102,9 @@ fn may_be_dns_rebinding(router: &Router, method: &Method, headers: &HeaderMap) -
     let (name, machine) =
         (router.view().map(|view| view.me.name.clone()), nix::unistd::gethostname().unwrap_or_default());
     let own = [Some("localhost"), name.as_deref(), router.config.server.advertise_addr.as_deref(), machine.to_str()];
+    planted!(AnyHostName => return false);
     host.trim_matches(['[', ']']).parse::<IpAddr>().is_err()
-        && !own.into_iter().flatten().any(|own| own.eq_ignore_ascii_case(host) || planted("any-host-name"))
+        && !own.into_iter().flatten().any(|own| own.eq_ignore_ascii_case(host))
 }
 
 fn forbidden(headers: &HeaderMap) -> ApiError {

@@ -5,7 +5,8 @@ use super::{Port, STOP_LIMIT, ServerContext, serve_admin};
 use crate::auth::{Client, Transport};
 use crate::daemons::StatusPages;
 use mareedb_ipc::file_broker::{ADMIN_FD, inherited};
-use mareedb_ipc::{Cell, DaemonStatus, Role, planted};
+use mareedb_ipc::{Cell, DaemonStatus, Role};
+use mareedb_planted::planted;
 use nix::unistd::{Pid, getpgid};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +20,11 @@ use tokio::time::{sleep, timeout};
 /// PID is sufficient. The order of the checks matters: a daemon that is no longer on the status page has already been
 /// reaped.
 fn is_daemon(pid: i32, status_pages: &StatusPages) -> bool {
+    planted!(DaemonsServed => return false);
     let status = |role: &Role| status_pages.supervisor.read::<DaemonStatus>(Cell::Daemon(*role));
     let is_on_status_page = Role::DAEMONS.iter().any(|role| status(role).is_none_or(|it| it.pid.cast_signed() == pid));
     // A PID of 0 means that the process is outside this node's container.
-    pid != 0 && (is_on_status_page || getpgid(Some(Pid::from_raw(pid))).is_err()) && !planted("daemons-served")
+    pid != 0 && (is_on_status_page || getpgid(Some(Pid::from_raw(pid))).is_err())
 }
 
 /// Serves the admin socket until shutdown.

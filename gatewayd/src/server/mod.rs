@@ -25,7 +25,7 @@ use futures::FutureExt;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use mareedb_config::TlsMode;
-use mareedb_ipc::planted;
+use mareedb_planted::planted;
 use middleware::Gate;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::SockRef;
@@ -214,8 +214,10 @@ async fn with_setup_timeout<T>(context: &ServerContext, setup: impl Future<Outpu
         let _ = stop.wait_for(|stop| *stop).await;
         sleep(IDLE_LIMIT).await;
     };
+    let limit = FIRST_BYTES_LIMIT;
+    planted!(SetupUnlimited => let limit = Duration::MAX);
     tokio::select! {
-    result = timeout(if planted("setup-unlimited") { Duration::MAX } else { FIRST_BYTES_LIMIT }, setup) => result.ok(),
+    result = timeout(limit, setup) => result.ok(),
     () = idle => None,
     }
 }

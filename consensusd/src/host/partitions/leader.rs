@@ -16,7 +16,7 @@ use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, Split};
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{GroupId, META_GROUP, encode};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -178,9 +178,9 @@ impl Host {
         if let Some(child) = last.filter(|_| state.is_splitting) {
             // PART-3: a majority that has committed a leader's entry also holds the state that precedes it.
             let committed = self.groups.get(child).and_then(|child| child.status().committed);
-            let is_held = failpoint(Failpoint::SplitEndsEarly)
-                || committed.is_some_and(|at| at.term > 0)
+            let is_held = committed.is_some_and(|at| at.term > 0)
                 || metadata.partitions.get(&child).is_some_and(|record| !record.is_pending);
+            planted!(SplitEndsEarly => let is_held = true);
             return is_held.then_some(Command::EndSplit { child });
         }
         if self.is_sole_survivor() {

@@ -6,7 +6,7 @@ use crate::host::Host;
 use crate::host::tamperlock::TamperLock;
 use crate::replica::Replica;
 use mareedb_ipc::wire::{GroupId, NodeId};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time without a request after which a leader sleeps.
@@ -41,11 +41,10 @@ fn is_chain_settled(
     online: &BTreeSet<NodeId>,
     fresh_at: Option<u64>,
 ) -> bool {
+    planted!(SleepsUnconfirmed => return true);
     let (group, members) = (replica.group(), replica.raft().members());
     let mut nodes = members.all().map(|(_, location)| location.node).filter(|node| online.contains(node));
-    !tamperlock.has_chain(group)
-        || nodes.all(|node| tamperlock.is_settled_in(group, node, fresh_at))
-        || failpoint(Failpoint::SleepsUnconfirmed)
+    !tamperlock.has_chain(group) || nodes.all(|node| tamperlock.is_settled_in(group, node, fresh_at))
 }
 
 impl Host {
@@ -87,9 +86,10 @@ impl Host {
                         && (raft.is_asleep() || (!is_used && is_up_to_date(replica, report) && has_applied()))
                 }
             });
+            planted!(SleepsUnheard if !sleeps => continue);
             match (sleeps, raft.is_asleep()) {
                 (true, false) => raft.fall_asleep(),
-                (false, true) if !failpoint(Failpoint::SleepsUnheard) => raft.wake(),
+                (false, true) => raft.wake(),
                 _ => {}
             }
         }

@@ -5,7 +5,7 @@ use crate::tamperlock::{Group, Member, Tree, seals};
 use mareedb_ipc::wire::stable::tamperlock::{Head, SignedHead};
 use mareedb_ipc::wire::tamperlock::{Agreement, ChainState, ChainStatus, ChainView, Healing, Mismatch, ReplicaChain};
 use mareedb_ipc::wire::{NodeId, ReplicaId};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -89,9 +89,10 @@ impl ChainMonitor {
     /// describe the node's previous replica, and would let the new one vote without a seal.
     pub(super) fn learner_responded(&mut self, node: NodeId, replica: ReplicaId) {
         let is_first_response = self.learners.insert(node, replica) != Some(replica);
+        planted!(PreviousReportCounts => return);
         // A quarantine stays known, because it can only delay the vote.
         let is_serving = self.last_report_of(node).is_some_and(ChainReport::is_serving);
-        if is_first_response && is_serving && !failpoint(Failpoint::PreviousReportCounts) {
+        if is_first_response && is_serving {
             self.reported.remove(&node);
         }
     }

@@ -3,7 +3,7 @@
 
 use crate::host::timer::Timer;
 use crate::tamperlock::seals::Due;
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_planted::planted;
 
 const PAUSE_MIN_MS: u64 = 1_000;
 const PAUSE_MAX_MS: u64 = 3_600_000;
@@ -36,10 +36,9 @@ impl SealBackoff {
     /// LIVE-10: takes back the last proposal, which was rejected, so no seal was computed. An idle leader rejects
     /// proposals for as long as its heartbeats are late, and a new replica cannot vote until one succeeds.
     pub(super) fn cancel(&mut self, now: u64) {
-        if !failpoint(Failpoint::RejectedSealsCount) {
-            self.seals = self.seals.saturating_sub(1);
-            self.pause.start(now, PAUSE_MIN_MS);
-        }
+        planted!(RejectedSealsCount => return);
+        self.seals = self.seals.saturating_sub(1);
+        self.pause.start(now, PAUSE_MIN_MS);
     }
 
     /// Makes the next seal the first of a new series.

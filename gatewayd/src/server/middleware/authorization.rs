@@ -12,7 +12,7 @@ use http::{Request, Response};
 use mareedb_api::error::ERROR_CODE;
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::planted;
+use mareedb_planted::planted;
 use std::sync::Arc;
 
 /// The authorization state of one request.
@@ -44,9 +44,9 @@ impl RequestAuth {
 
     /// Authorizes the request. Returns its pending audit log entry, if it needs one.
     pub(crate) async fn authorize<'a>(&self, router: &'a Router) -> Result<Option<Box<Entry<'a>>>, ApiError> {
+        planted!(UnlistedRouteServed if matches!(self.rule, Rule::Unlisted) => return Ok(None));
         let caller = &self.caller;
         let (name, need, fresh) = match self.rule {
-            Rule::Unlisted if planted("unlisted-route-served") => return Ok(None),
             // SEC-3: unlisted routes are not served while authentication is enabled.
             Rule::Unlisted
                 if router.access.policy(ReadConsistency::Local).is_some_and(|policy| policy.mode != AuthMode::Off) =>
@@ -81,8 +81,8 @@ impl RequestAuth {
     /// Wraps `body` so that the permission is checked again at its end. Key-value requests are instead checked when
     /// they are decoded.
     pub(crate) fn check_at_end(&self, router: &Arc<Router>, body: Body) -> Body {
+        planted!(BodyCheckedOnce => return body);
         let (name, need, fresh) = match self.rule {
-            _ if planted("body-checked-once") => return body,
             Rule::Needs(name, need, fresh)
                 if need != Requirement::AnyKey && !hyper::body::Body::is_end_stream(&body) =>
             {

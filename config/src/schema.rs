@@ -443,7 +443,8 @@ pub struct Etcd {
     /// Port for etcd clients, which serves both gRPC and JSON. Since 0.3.
     pub port: u16,
     /// URL under which the member list announces this node to etcd clients, such as `https://db1.example:2379`. If
-    /// empty, it consists of the node's advertised address and `port`. Since 0.3.
+    /// empty, it consists of the node's advertised address and `port`. A client that uses TLS always gets the scheme
+    /// `https`. Since 0.3.
     pub advertise_url: String,
     /// Quota for the current etcd keys and values. Old versions do not count. When the data exceeds it, requests that
     /// would grow it are rejected. 0 disables the quota. Use the same value on all members that serve the API, because

@@ -14,6 +14,15 @@ pub(crate) fn node_name(view: &ClusterView, node: NodeId) -> String {
     }
 }
 
+/// Returns the URL of a member's etcd API, or `None` if it does not serve that API. A member announces `http` until its
+/// own `tls.mode` is `required`, so the scheme is replaced for a client that `uses_tls`.
+pub(crate) fn etcd_url(member: &MemberView, uses_tls: bool) -> Option<String> {
+    match member.etcd_url.strip_prefix("http://") {
+        Some(address) if uses_tls => Some(format!("https://{address}")),
+        _ => (!member.etcd_url.is_empty()).then(|| member.etcd_url.clone()),
+    }
+}
+
 /// Returns the size of a quorum: the validators' quorum in BFT mode, and otherwise a majority of `voters`.
 pub(crate) fn quorum_size(view: &ClusterView, voters: usize) -> usize {
     view.bft.as_ref().map_or(voters / 2 + 1, |bft| bft.quorum)

@@ -26,8 +26,8 @@ const UNCOMPACTED_MS: u64 = 3_600_000;
 
 /// Returns the status of the etcd API, or `None` if the cluster does not use it.
 pub(super) fn status(input: &DiagnosticInput<'_>, view: &ClusterView) -> Option<v1::EtcdStatus> {
-    let urls = view.members.iter().map(|member| sanitize(&member.etcd_url));
-    let endpoints: Vec<String> = urls.filter(|url| !url.is_empty()).collect();
+    let urls = view.members.iter().filter_map(|member| crate::view::etcd_url(member, input.requires_tls));
+    let endpoints: Vec<String> = urls.map(|url| sanitize(&url)).collect();
     let is_enabled = input.is_etcd_enabled || !endpoints.is_empty();
     let group = view.group(ETCD_GROUP);
     let leader = group.filter(|group| group.quorum_ok).and_then(|group| group.leader).map(|id| node_name(view, id));

@@ -68,6 +68,15 @@ struct State {
 }
 
 impl State {
+    fn required_reason(&self, has_other_members: bool) -> Option<&'static str> {
+        match self {
+            State { mode: TlsMode::Required, .. } => Some("tls.mode is required"),
+            // ACCESS-3
+            State { has_users: true, .. } if has_other_members => Some("the cluster has users"),
+            _ => None,
+        }
+    }
+
     fn denies(&self, certificate: &Certificate) -> bool {
         certificate.fingerprints().any(|fingerprint| self.denied.contains(fingerprint))
     }
@@ -150,11 +159,15 @@ impl Tls {
 
     /// Returns the reason why this node requires TLS on peer streams, or `None` if plaintext is allowed.
     pub(crate) fn required_reason(&self) -> Option<&'static str> {
-        match *self.state.borrow() {
-            State { mode: TlsMode::Required, .. } => Some("tls.mode is required"),
-            // ACCESS-3
-            State { has_users: true, .. } => Some("the cluster has users"),
-            _ => None,
+        self.state.borrow().required_reason(true)
+    }
+
+    /// Returns whether this node rejects plaintext clients. The rule is that for peers, except that a single node may
+    /// have users without TLS. `has_other_members` is called only if it can matter.
+    pub(crate) fn is_required_of_clients(&self, has_other_members: impl FnOnce() -> bool) -> bool {
+        self.required_reason().is_some() && {
+            let has_other_members = has_other_members();
+            self.state.borrow().required_reason(has_other_members).is_some()
         }
     }
 
@@ -186,7 +199,7 @@ impl Tls {
             certificate.is_some_and(|it| it.identity.as_ref().is_some_and(|it| it.kind == Kind::Node));
         let is_outdated = |state: &State| match certificate {
             Some(it) => state.renewals.1 != since.1 || (closes_if_denied && state.denies(it)),
-            None => state.renewals.0 != since.0 || state.has_users,
+            None => state.renewals.0 != since.0 || state.required_reason(true).is_some(),
         };
         // The sender lives in `self`.
         let _ = self.state.subscribe().wait_for(is_outdated).await;

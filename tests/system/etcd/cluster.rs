@@ -1,17 +1,19 @@
 //! Tests the etcd group through the life of a cluster: creation, leadership, membership changes, TamperLock, upgrades
 //! and recovery.
 
-use super::{EtcdClient, await_etcd, bytes, etcd_cluster};
+use super::{EtcdClient, await_etcd, bytes, etcd_cluster, serving_etcd};
 use crate::cluster::healing::quarantine_all_nodes;
 use crate::cluster::members::{await_members, form_cluster, restart_empty, with_spares};
 use crate::support::releases::{released_server, this_server};
 use crate::support::{
-    TIMEOUT, TestCluster, await_healthy, await_json, await_one_leader, healthy, healthy_three, plain_test_cluster_of,
-    poll_until, put_file, recover, run, run_ok, stop,
+    TIMEOUT, TestCluster, await_healthy, await_json, await_one_leader, cli_path, healthy, healthy_three,
+    plain_test_cluster_of, poll_until, put_file, recover, run, run_ok, stop,
 };
 use mareedb_api::etcd as pb;
+use mareedb_client::Credentials;
 use mareedb_ipc::wire::ETCD_GROUP;
 use mareedb_testbed::cluster::{DAEMONS, Node};
+use mareedb_testbed::tls::Authority;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::process::Command;
@@ -54,8 +56,13 @@ async fn await_chain(node: &Node, predicate: impl Fn(&Value) -> bool) {
 /// Waits until the member list of `node` has the URLs of exactly the `serving` nodes.
 async fn await_urls(node: &Node, serving: &[Node]) {
     let expected = Vec::from_iter(serving.iter().map(|node| format!("http://{}", node.etcd())));
+    await_listed(&EtcdClient::new(node.etcd()), &expected).await;
+}
+
+/// Waits until the member list that `client` receives has exactly the `expected` URLs.
+async fn await_listed(client: &EtcdClient, expected: &[String]) {
     poll_until(async || {
-        let mut client = pb::cluster_client::ClusterClient::new(EtcdClient::new(node.etcd()).channel);
+        let mut client = pb::cluster_client::ClusterClient::new(client.channel.clone());
         let list = client.member_list(pb::MemberListRequest::default()).await.map_err(|error| error.to_string())?;
         let mut urls = Vec::from_iter(list.into_inner().members.into_iter().flat_map(|member| member.client_ur_ls));
         urls.sort_by_key(|url| expected.iter().position(|other| other == url));
@@ -307,4 +314,18 @@ async fn revisions_are_skipped_although_the_survivor_never_had_the_group() {
     await_chain(&nodes[1], |chain| chain["agreeing"] == 3).await;
     assert_eq!(range(&nodes[1], "k", 2).await.unwrap_err().code(), Code::OutOfRange);
     assert_eq!(put(&nodes[1], "k", "new").await, 1_000_000_002);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_member_list_keeps_a_tls_client_on_tls() {
+    let testbed = plain_test_cluster_of(this_server(), 3, "");
+    let ca = Authority::new(cli_path(), &testbed.cluster.nodes[0].config.with_file_name("ca")).unwrap();
+    for node in &testbed.cluster.nodes[..2] {
+        ca.install(node, "permissive", &[]).unwrap();
+    }
+    let testbed = serving_etcd(testbed).await;
+    let nodes = &testbed.cluster.nodes;
+    await_urls(&nodes[0], nodes).await;
+    let client = EtcdClient::secured(nodes[0].etcd(), &ca.security(Credentials::default()).unwrap());
+    await_listed(&client, &[0, 1].map(|at| format!("https://{}", nodes[at].etcd()))).await;
 }

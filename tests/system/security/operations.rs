@@ -57,6 +57,11 @@ async fn membership_changes_and_data_transfers_work_with_tls_and_auth() {
     assert_eq!(watch.changes().await.unwrap()[0].revision, revision);
     let plain = client(fourth, Security::default()).get("k").await.unwrap_err();
     assert!(plain.to_string().contains("requires TLS"), "{plain}");
+    let (_, page) = run(
+        Command::new("curl").args(["-sS", "--noproxy", "*", &format!("http://{}/openapi.json", fourth.rest())]),
+        "",
+    );
+    assert!(page.contains("this node requires TLS"), "{page:.200}");
     await_cli_output(first, "cluster status", "node4 does not require TLS").await;
     stop(third);
     assert!(run_as_root(fourth, "cluster remove-node node4").contains("node4 removed. Cluster: 2 nodes."));

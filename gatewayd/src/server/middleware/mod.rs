@@ -33,7 +33,6 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_config::TlsMode;
 use route_rules::Rule;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -144,7 +143,7 @@ impl Gate {
 
     /// Returns whether the connection is plaintext although this node requires TLS.
     pub fn lacks_tls(&self) -> bool {
-        self.client.transport == Transport::Plain && self.router.config.tls.mode == TlsMode::Required
+        self.client.transport == Transport::Plain && crate::service::security::requires_tls(&self.router)
     }
 
     /// Returns the connection's request counters.

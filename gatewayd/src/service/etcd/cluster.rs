@@ -1,10 +1,10 @@
 //! The calls with which etcd clients discover the members and check their health.
 
 use super::{EtcdError, EtcdService};
-use crate::auth::{Caller, ReadConsistency, Requirement};
+use crate::auth::{Caller, ReadConsistency, Requirement, Transport};
 use crate::router::{PartitionRef, restoring};
+use crate::view::etcd_url;
 use mareedb_api::{ApiError, ErrorCode, etcd as pb};
-use mareedb_config::TlsMode;
 use mareedb_ipc::wire::view::MemberView;
 use mareedb_ipc::wire::{ETCD_GROUP, Revision};
 use pb::alarm_request::AlarmAction;
@@ -90,14 +90,18 @@ impl EtcdService {
             view => view,
         };
         let view = view.filter(|view| !view.members.is_empty()).ok_or(EtcdError::NoLeader)?;
-        let members = view.members.iter().map(|member| self.member(member, has_permission)).collect();
+        let uses_tls = caller.client.transport != Transport::Plain;
+        let members = view.members.iter().map(|member| self.member(member, uses_tls, has_permission)).collect();
         Ok(pb::MemberListResponse { header: self.header(Revision(0)), members })
     }
 
-    fn member(&self, member: &MemberView, with_details: bool) -> pb::Member {
+    fn member(&self, member: &MemberView, uses_tls: bool, with_details: bool) -> pb::Member {
+        let has_tls = !self.router.peers().is_plain(&member.addr);
+        // A TLS client gets no URL for a member that it could reach only in plaintext.
+        let url = etcd_url(member, uses_tls && has_tls).filter(|url| !uses_tls || url.starts_with("https://"));
         let public = pb::Member {
             id: self.member_id(member.id),
-            client_ur_ls: (!member.etcd_url.is_empty()).then(|| member.etcd_url.clone()).into_iter().collect(),
+            client_ur_ls: url.into_iter().collect(),
             // Clients avoid learners. A member that merely has no vote serves all calls.
             is_learner: member.joining,
             ..Default::default()
@@ -105,7 +109,7 @@ impl EtcdService {
         if !with_details {
             return public;
         }
-        let scheme = if self.router.config.tls.mode == TlsMode::Required { "https" } else { "http" };
+        let scheme = if has_tls { "https" } else { "http" };
         pb::Member { name: member.name.clone(), peer_ur_ls: vec![format!("{scheme}://{}", member.addr)], ..public }
     }
 

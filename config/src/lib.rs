@@ -25,9 +25,29 @@ pub use validate::{MESSAGE_EXTRA_BYTES, missing_peers_problem};
 
 /// File name of the admin socket in `server.data_dir`.
 pub const ADMIN_SOCKET: &str = "admin.sock";
+/// Name of the file in `server.data_dir` in which a node without `cluster.node_id` records the name that it runs under.
+pub const NAME_FILE: &str = "node-name";
 
 impl Config {
+    /// Returns the name in [`NAME_FILE`], if there is one.
+    pub fn recorded_name(&self) -> Option<String> {
+        let text = std::fs::read_to_string(std::path::Path::new(&self.server.data_dir).join(NAME_FILE)).ok()?;
+        // A file without the final newline was not written completely.
+        text.strip_suffix('\n').map(str::to_owned)
+    }
+
+    /// Returns a copy in which `cluster.node_id` defaults to `name`.
+    #[must_use]
+    pub fn with_default_name(&self, name: Option<String>) -> Config {
+        let mut config = self.clone();
+        config.cluster.node_id = config.cluster.node_id.or(name);
+        config
+    }
+
     /// Returns this node's name: `cluster.node_id` if it is set, otherwise the host name.
+    ///
+    /// A node keeps its name when the host name changes, so apply [`Config::with_default_name`] to a configuration that
+    /// was read from a file. The daemons inherit one to which it has been applied.
     pub fn node_name(&self) -> String {
         self.cluster.node_id.clone().unwrap_or_else(|| {
             let host = nix::unistd::gethostname().unwrap_or_default();

@@ -89,7 +89,7 @@ impl Default for Server {
 pub struct Cluster {
     /// Whether the node is part of a multi-node cluster. If false or unset, it runs as a single-node cluster.
     pub enabled: bool,
-    /// Name of this node in the cluster. Defaults to the host name.
+    /// Name of this node in the cluster. Defaults to the host name at the time when the node forms or joins a cluster.
     pub node_id: Option<String>,
     /// Addresses of the other nodes as `host:port`, where the port is their `consensus_port`. Each address must be the
     /// same from every node. Listing this node is optional. Requires `enabled`.

@@ -74,7 +74,8 @@ pub fn run() -> ExitCode {
     if arguments.verify {
         return verify::run(&config, arguments.output);
     }
-    let certificates = match certificates::load(&config) {
+    let default_name = settings::default_name(&config);
+    let certificates = match certificates::load(&config.with_default_name(default_name.clone())) {
         Ok(certificates) => certificates,
         Err(problem) => {
             logging::print_errors(&problem.text);
@@ -113,6 +114,7 @@ pub fn run() -> ExitCode {
     };
     let options = Options {
         for_gateway,
+        default_name,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         reload: Some(reload(arguments.config, config.clone(), level)),
         ..Options::default()

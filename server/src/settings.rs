@@ -3,6 +3,8 @@
 
 use super::logging;
 use mareedb_config::{Config, missing_peers_problem};
+use mareedb_consensusd::bootstrap::permanent_name;
+use mareedb_storaged::offline_recovery;
 use std::path::Path;
 
 /// Reads and validates the configuration file. The error lists all problems found.
@@ -11,11 +13,32 @@ pub fn load(path: &Path) -> Result<Config, String> {
         let filter = logging::filter(&config.log.level).err();
         let filter = filter.map(|message| ("log.level".to_owned(), message));
         // An existing member knows its peers regardless of its configuration.
-        let has_data = Path::new(&config.server.data_dir).join("log/shard-0").is_dir();
-        let missing_peers = missing_peers_problem(&config.cluster).filter(|_| !has_data);
+        let missing_peers = missing_peers_problem(&config.cluster).filter(|_| !has_data(config));
         filter.into_iter().chain(missing_peers).collect()
     })
     .map_err(|problems| problems.to_string())
+}
+
+fn has_data(config: &Config) -> bool {
+    Path::new(&config.server.data_dir).join("log/shard-0").is_dir()
+}
+
+/// Returns the name of a node without `cluster.node_id`: the one in its log, or else the host name. Returns `None` if
+/// the setting is present, or if the name cannot be determined.
+pub fn default_name(config: &Config) -> Option<String> {
+    if config.cluster.node_id.is_some() {
+        return None;
+    }
+    let (host_name, recorded) = (config.node_name(), config.recorded_name());
+    // Reading the log delays the start, so skip it if the node last ran under this host name.
+    if !has_data(config) || recorded.as_ref() == Some(&host_name) {
+        return Some(host_name);
+    }
+    match offline_recovery::survey(config) {
+        Ok(survey) => permanent_name(&survey.records).or(Some(host_name)),
+        // The log is in use, or it is damaged, which storaged will report.
+        Err(_) => recorded,
+    }
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ mod admin_socket;
 mod dns;
 mod encryption;
 mod exits;
+mod name_file;
 mod node;
 mod retry;
 mod slot;
@@ -48,6 +49,8 @@ pub type Reload = Box<dyn FnMut() -> Result<String, String>>;
 pub struct Options {
     /// The version shown in the node's status.
     pub version: String,
+    /// The node's name, if `cluster.node_id` is not set.
+    pub default_name: Option<String>,
     /// The restart policy; its `stop_limit_ms` is taken from the configuration.
     pub policy: restart_policy::RestartPolicy,
     /// Interval at which the status pages are polled.
@@ -70,6 +73,7 @@ impl Default for Options {
             tick_ms: 50,
             start_limit_ms: 60_000,
             wait_limit_ms: 5000,
+            default_name: None,
             reload: None,
             for_gateway: Vec::new(),
         }
@@ -148,8 +152,9 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
         tracing::info!("etcd API on {etcd}");
     }
     let start = RandomId::generate();
-    // Daemons inherit a fully resolved configuration, so they need not determine the address or the I/O backend.
-    let mut inherited = config.clone();
+    name_file::update(config, options.default_name.as_deref());
+    // Daemons inherit a fully resolved configuration, so they need not determine the name, address or I/O backend.
+    let mut inherited = config.with_default_name(options.default_name.take());
     let address = address::find(config, wait, &signals)?;
     address::save(config, &address);
     inherited.server.advertise_addr = Some(address.clone());

@@ -28,7 +28,7 @@ pub struct Install {
 }
 
 fn check(pem_file: &PemFile, config: &Config) -> Result<NodeTls, PemError> {
-    let name = config.node_name();
+    let name = config.with_default_name(config.recorded_name()).node_name();
     NodeTls::new(pem_file, None, &config.cluster.name, &name, crate::now_ms() / 1_000)
 }
 

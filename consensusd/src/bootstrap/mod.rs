@@ -17,8 +17,8 @@ pub mod recovery;
 pub use key::{KEY, NodeKey, decode_identity, encode_identity};
 pub use mode::{BFT_MODE, modes_differ};
 pub use records::{
-    ACCEPTED, IDENTITY, Identity, MEMBERS, PARTITIONS, RECOVERED_WITHOUT, REJECTED, REMOVED, record_damaged,
-    recovered_without, removed,
+    ACCEPTED, IDENTITY, Identity, MEMBERS, PARTITIONS, RECOVERED_WITHOUT, REJECTED, REMOVED, permanent_name,
+    record_damaged, recovered_without, removed,
 };
 
 use crate::members::{InitialCluster, Member, Metadata, NodeInfo, incarnation_of};
@@ -198,7 +198,7 @@ impl Bootstrap {
             Some(record) => {
                 let (mut identity, saved_level) = decode_identity(&record.value).map_err(|_| damaged(IDENTITY))?;
                 level = saved_level;
-                let settled = accepted.is_some() || identity.formed.is_some();
+                let settled = permanent_name(records).is_some();
                 // A recreated container has a new host name.
                 let keeps_stored_name = settled && config.cluster.node_id.is_none();
                 let renamed = identity.name != name && !keeps_stored_name;

@@ -3,6 +3,7 @@
 use crate::members::InitialCluster;
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::stable::hello::Reason;
+use mareedb_ipc::wire::stable::log::NodeRecord;
 use serde::{Deserialize, Serialize};
 
 /// Name of the record with the node's [`Identity`].
@@ -71,4 +72,11 @@ pub struct Identity {
     pub name: String,
     /// The node's cluster, or `None` if it is not formed yet.
     pub formed: Option<InitialCluster>,
+}
+
+/// Returns the node's stored name if it can no longer change, because the node has accepted or joined a cluster.
+pub fn permanent_name(records: &[NodeRecord]) -> Option<String> {
+    let record = |name: &str| records.iter().find(|record| record.name == name);
+    let (identity, _) = super::decode_identity(&record(IDENTITY)?.value).ok()?;
+    (identity.formed.is_some() || record(ACCEPTED).is_some()).then_some(identity.name)
 }

@@ -214,7 +214,7 @@ impl Console {
             return v1::Overview {
                 schema_version: mareedb_api::SCHEMA_VERSION,
                 at_unix_ms: now_ms,
-                observed_by: config.node_id.clone().unwrap_or_default(),
+                observed_by: self.router.config.node_name(),
                 verdict: Verdict::NoQuorum.into(),
                 level: headline.level.into(),
                 headline: headline.title,

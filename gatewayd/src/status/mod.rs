@@ -24,7 +24,7 @@ pub(crate) fn before_view(router: &Router) -> v1::ClusterStatusResponse {
         schema_version: SCHEMA_VERSION,
         verdict: Verdict::NoQuorum.into(),
         reasons: vec![starting],
-        observed_by: router.config.cluster.node_id.clone().unwrap_or_default(),
+        observed_by: router.config.node_name(),
         ..v1::ClusterStatusResponse::default()
     }
 }
@@ -137,8 +137,7 @@ pub fn node(router: &Router, status_pages: &StatusPages) -> Result<v1::NodeStatu
     let gauge = |gauge| status_pages.storage.get(gauge);
     Ok(v1::NodeStatusResponse {
         schema_version: SCHEMA_VERSION,
-        name: view
-            .map_or_else(|| router.config.cluster.node_id.clone().unwrap_or_default(), |view| view.me.name.clone()),
+        name: view.map_or_else(|| router.config.node_name(), |view| view.me.name.clone()),
         id: view.and_then(|view| view.me.id).map(|id| id.0),
         incarnation: view.map(|view| view.me.incarnation.to_string()).unwrap_or_default(),
         cluster_id: view.and_then(|view| view.me.cluster).map(|id| id.to_string()),

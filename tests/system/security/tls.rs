@@ -224,3 +224,19 @@ fn sec_6_stalled_handshakes_do_not_block_clients_and_are_closed() {
         stop_and_verify(&testbed, load).await;
     });
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_keeps_its_name_when_it_differs_from_the_host_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("audit.jsonl");
+    let testbed = test_cluster(1, &format!("[audit]\nfile = '{}'\n", log.display()));
+    let ca = require_tls(&testbed);
+    let mut testbed = healthy(testbed).await;
+    let config = &testbed.cluster.nodes[0].config;
+    fs::write(config, fs::read_to_string(config).unwrap().replace("node_id", "# node_id")).unwrap();
+    restart(&mut testbed, 0).await;
+    let node = &testbed.cluster.nodes[0];
+    ca.install(node, "required", &[]).unwrap();
+    run_as_root(node, "user add anna --no-password");
+    audit::await_line(&log, &[("what", "add the user anna"), ("node", "node1")]).await;
+}

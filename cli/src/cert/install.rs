@@ -162,7 +162,7 @@ impl Install {
         let endpoint = crate::config::node_endpoint(&config);
         let host = crate::address::bare_host(&endpoint);
         let addresses = pem_file.certificates().next().map(super::show::addresses).unwrap_or_default();
-        if config.tls.public_file.is_none() && addresses.iter().all(|it| it != host) {
+        if addresses.iter().all(|it| it != host) {
             output::to_stderr(&format!(
                 "note: the certificate is not valid for {host}, so clients that connect to that address, including \
                  maree-db-cli, will reject it\n"

@@ -3,6 +3,7 @@
 //! This crate deliberately opens no sockets or files and reads no clock. Callers supply the bytes and the time.
 
 mod chain;
+mod client_configs;
 mod deprecated;
 mod der;
 mod identity;

@@ -1,15 +1,18 @@
 //! A node's TLS configurations for clients and peers. SEC-7: all ports use only these configurations.
 
 use crate::chain::Authorities;
+use crate::client_configs::ClientConfigs;
 use crate::pem_file::pem_error;
 use crate::planted;
 use crate::verify::NodeVerifier;
 use crate::{Certificate, Kind, PemError, PemFile, Validity, provider};
 use rustls::client::Resumption;
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ClientHello;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, Error, ServerConfig};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use webpki::KeyUsage;
@@ -33,6 +36,7 @@ pub enum Expiring {
 /// The TLS configurations built from a node's validated certificate files.
 pub struct NodeTls {
     /// Configuration for incoming client connections. Client certificates are optional.
+    /// [`NodeTls::for_client`] returns one that suits a particular client.
     pub clients: Arc<ServerConfig>,
     /// Configuration for incoming peer connections.
     pub peers: Arc<ServerConfig>,
@@ -47,6 +51,8 @@ pub struct NodeTls {
     /// The CAs that the node trusts.
     pub authorities: Vec<CertificateDer<'static>>,
     verifier: Arc<NodeVerifier>,
+    own_configs: ClientConfigs,
+    public_configs: Option<ClientConfigs>,
 }
 
 fn own_certificate_error(error: Error) -> PemError {
@@ -79,7 +85,7 @@ fn own_certificate_error(error: Error) -> PemError {
 
 impl NodeTls {
     /// Validates the certificate file of node `name` as its peers will, and builds the configurations. If `public` is
-    /// given, its certificate is presented to clients instead.
+    /// given, its certificate is presented to clients as [`NodeTls::for_client`] describes.
     ///
     /// # Errors
     /// Returns an error if `own` is unusable, or if `public` has no private key.
@@ -105,12 +111,8 @@ impl NodeTls {
         verifier.verify_server(first, intermediates, now).map_err(own_certificate_error)?;
         verifier.verify_client_cert(first, intermediates, now).map_err(own_certificate_error)?;
 
-        let presented = public.unwrap_or(own);
-        let mut clients = ServerConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()?
-            .with_client_cert_verifier(verifier.clients.clone())
-            .with_cert_resolver(presented.resolver()?);
-        clients.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+        let own_configs = ClientConfigs::new(own, &verifier)?;
+        let public_configs = public.map(|public| ClientConfigs::new(public, &verifier)).transpose()?;
         let mut peers = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(verifier.clone())
@@ -134,7 +136,7 @@ impl NodeTls {
             expiring.push((Expiring::Public, first.unwrap_or(certificate.validity())));
         }
         Ok(NodeTls {
-            clients: Arc::new(clients),
+            clients: public_configs.as_ref().unwrap_or(&own_configs).all_groups.clone(),
             peers: Arc::new(peers),
             dial: Arc::new(dial),
             certificate: certificate.clone(),
@@ -142,7 +144,24 @@ impl NodeTls {
             expiring,
             authorities: own.authorities.clone(),
             verifier,
+            own_configs,
+            public_configs,
         })
+    }
+
+    /// Returns the configuration for the client that sent `hello`. It presents the public certificate, unless only the
+    /// node's own is valid for the name that the client requested.
+    ///
+    /// A client that connects to an IP address sends no name, so `addresses` lists those that it may have used.
+    pub fn for_client(&self, hello: &ClientHello<'_>, addresses: &[IpAddr]) -> Arc<ServerConfig> {
+        let public = self.public_configs.as_ref().filter(|public| {
+            let names = match hello.server_name() {
+                Some(name) => Vec::from_iter(ServerName::try_from(name).ok()),
+                None => addresses.iter().map(|address| ServerName::from(address.to_canonical())).collect(),
+            };
+            public.covers(&names) || !self.own_configs.covers(&names)
+        });
+        public.unwrap_or(&self.own_configs).select(hello)
     }
 
     /// Parses a client's certificate after a successful handshake. SEC-17: its expiry is capped at that of the first CA

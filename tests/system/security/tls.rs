@@ -80,9 +80,21 @@ async fn plaintext_cluster_migrates_to_tls_and_rotates_its_ca_under_load() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn curl_and_openssl_connect_and_plaintext_clients_get_a_remedy() {
     let testbed = test_cluster(1, "");
-    let ca = require_tls(&testbed);
+    let (ca, public) = (require_tls(&testbed), authority(&testbed, "public"));
+    public.run(&["issue", "web=db.example"]).unwrap();
+    let setting = format!("public_file = '{}'", public.file("web").display());
+    testbed.cluster.nodes[0].add_setting("tls", &setting).unwrap();
     let testbed = healthy(testbed).await;
     let (node, file) = (&testbed.cluster.nodes[0], ca.file("ca"));
+    // Only the clients that request a name get the public certificate. None needs a second hello.
+    for (name, groups) in [("db.example", "X25519:P-384"), ("localhost", "P-256:P-384"), ("unknown", "P-384:X25519")] {
+        let line = format!(
+            "s_client -msg -verify_return_error -servername {name} -groups {groups} -connect {} -CAfile",
+            node.grpc()
+        );
+        let (code, output) = run(Command::new("openssl").args(line.split(' ')).arg(public.file("ca")), "");
+        assert_eq!((code, output.matches("ClientHello").count()), (0, 1), "{output}");
+    }
     let curl = |line: String| {
         run(Command::new("curl").args(["-sS", "--noproxy", "*", "--cacert"]).arg(&file).args(line.split(' ')), "")
     };

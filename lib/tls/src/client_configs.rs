@@ -1,0 +1,54 @@
+//! Selects the certificate and the key exchange for a client from its hello.
+
+use crate::verify::NodeVerifier;
+use crate::{PemError, PemFile, provider};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::ClientHello;
+use rustls::{NamedGroup, ServerConfig};
+use std::sync::Arc;
+use webpki::EndEntityCert;
+
+/// The configurations that present one certificate to clients.
+pub(crate) struct ClientConfigs {
+    certificate: CertificateDer<'static>,
+    pub(crate) all_groups: Arc<ServerConfig>,
+    without_p384: Arc<ServerConfig>,
+}
+
+impl ClientConfigs {
+    pub(crate) fn new(file: &PemFile, verifier: &NodeVerifier) -> Result<ClientConfigs, PemError> {
+        let build = |provider: Arc<CryptoProvider>| {
+            let mut config = ServerConfig::builder_with_provider(provider)
+                .with_safe_default_protocol_versions()?
+                .with_client_cert_verifier(verifier.clients.clone())
+                .with_cert_resolver(file.resolver()?);
+            config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+            Ok::<_, PemError>(Arc::new(config))
+        };
+        let mut without_p384 = Arc::unwrap_or_clone(provider());
+        without_p384.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
+        Ok(ClientConfigs {
+            certificate: file.own()?.0.end_entity_cert()?.clone().into_owned(),
+            all_groups: build(provider())?,
+            without_p384: build(without_p384.into())?,
+        })
+    }
+
+    /// Returns whether the certificate is valid for any of `names`.
+    pub(crate) fn covers(&self, names: &[ServerName<'_>]) -> bool {
+        EndEntityCert::try_from(&self.certificate)
+            .is_ok_and(|parsed| names.iter().any(|name| parsed.verify_is_valid_for_subject_name(name).is_ok()))
+    }
+
+    /// Returns a configuration that selects the client's preferred group, for which the client has sent a key share.
+    /// rustls would select P-384 whenever the client supports it, at the cost of another round trip.
+    pub(crate) fn select(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
+        let supported = &self.all_groups.crypto_provider().kx_groups;
+        let mut offered = hello.named_groups().into_iter().flatten();
+        match offered.find(|name| supported.iter().any(|group| group.name() == **name)) {
+            None | Some(NamedGroup::secp384r1) => self.all_groups.clone(),
+            Some(_) => self.without_p384.clone(),
+        }
+    }
+}

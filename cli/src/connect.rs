@@ -1,7 +1,7 @@
 //! TLS and authentication options, and the connection settings derived from them. See docs/cli.md.
 
 use crate::config::{self, Target};
-use crate::failure::Failure;
+use crate::failure::{Failure, tls_remedy};
 use crate::password;
 use clap::Args;
 use mareedb_client::{Client, Connection, Credentials, Security};
@@ -85,7 +85,7 @@ impl Options {
             let is_required = local.is_some_and(|config| config.tls.mode == TlsMode::Required);
             Security::new(&credentials).map(|it| if is_required { it } else { it.or_plain() })
         };
-        let security = security.map_err(usage)?;
+        let security = security.map_err(usage)?.with_tls_remedy(tls_remedy);
         let may_use_socket = access == AccessKind::Administration && !target.is_explicit && !credentials.name_a_user();
         let socket = local.filter(|_| may_use_socket).map(AdminSocket::of);
         let security = match &socket {

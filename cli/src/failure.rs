@@ -3,6 +3,7 @@
 use crate::output;
 use mareedb_api::{ApiError, ErrorCode, GRPC_PORT};
 use mareedb_client::{Error, TLS_FAILS};
+use mareedb_tls::Cause;
 use std::process::ExitCode;
 
 /// Exit codes.
@@ -108,8 +109,13 @@ impl Failure {
                 for (endpoint, reason) in tried {
                     text.push_str(&format!("       {endpoint}: {reason}\n"));
                 }
-                let remedy = remedy(tried);
-                text.push_str(&format!("       {remedy}\n"));
+                // The reason for a TLS failure includes its remedy.
+                if !tried.iter().any(|(_, reason)| reason.starts_with(TLS_FAILS)) {
+                    text.push_str(
+                        "       Check that a node is running there (systemctl status mareedb), or specify another \
+                         with --endpoint HOST:7001.\n",
+                    );
+                }
                 text
             }
             Failure::Command(_, note) => note.clone(),
@@ -138,25 +144,20 @@ pub fn file_remedy(error: &std::io::Error) -> &'static str {
     }
 }
 
-/// Chooses a remedy based on the connection errors of the endpoints that were tried.
-fn remedy(tried: &[(String, String)]) -> &'static str {
-    let tls_error = tried.iter().find_map(|(_, reason)| reason.strip_prefix(TLS_FAILS));
-    match tls_error {
-        None => {
-            "Check that a node is running there (systemctl status mareedb), or specify another with --endpoint \
-             HOST:7001."
-        }
-        Some(reason) if reason.contains("that it was shown") => {
+/// Chooses a remedy for a TLS failure.
+pub fn tls_remedy(cause: Cause) -> &'static str {
+    match cause {
+        Cause::OwnCertificateRejected => {
             "The node rejected your client certificate. Get a new one from the cluster's current CA: maree-db-cli \
              cert renew FILE."
         }
-        Some(reason) if reason.contains("does not use TLS") => {
+        Cause::PlaintextPeer => {
             "This node has TLS off. Connect with --endpoint http://HOST:7001, or enable TLS: see docs/tls.md."
         }
-        Some(reason) if reason.contains("not valid for name") => {
+        Cause::WrongName => {
             "Connect using one of those names, or reissue the node's certificate with this address: see docs/tls.md."
         }
-        Some(_) => {
+        _ => {
             "Inspect the node's certificate with maree-db-cli cert show HOST:7001, and specify its CA with --ca \
              FILE: see docs/tls.md."
         }

@@ -4,7 +4,7 @@
 //! retried.
 
 use crate::attempts::{Attempts, Repeat};
-use crate::{Channel, Error, Security, TLS_FAILS, millis};
+use crate::{Channel, Error, Security, TlsFailure, millis};
 use mareedb_api::ErrorCode;
 use mareedb_api::v1::auth_client::AuthClient;
 use mareedb_api::v1::backups_client::BackupsClient;
@@ -375,11 +375,7 @@ fn connect_failure(status: &tonic::Status) -> Option<String> {
 }
 
 fn describe_connect_error(error: &(dyn std::error::Error + 'static)) -> String {
-    let text = with_sources(error);
-    match text.find(TLS_FAILS) {
-        Some(at) => text[at..].to_owned(),
-        None => text,
-    }
+    TlsFailure::find(error).map_or_else(|| with_sources(error), ToString::to_string)
 }
 
 /// Returns the server-side timeout for a request whose client deadline is `until`.

@@ -42,7 +42,7 @@ pub use lock::Lock;
 pub use mareedb_api::{ApiError, ErrorCode, time, v1};
 #[allow(deprecated, reason = "it is part of release 0.2.0")]
 pub use security::read_bundle;
-pub use security::{Channel, Io, Security, TLS_FAILS, read_pem_file};
+pub use security::{Channel, Io, Security, TLS_FAILS, TlsFailure, read_pem_file};
 pub use txn::{Txn, compare};
 pub use watch::{Event, Watch};
 

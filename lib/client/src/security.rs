@@ -7,7 +7,7 @@ use futures::FutureExt;
 use hyper_util::rt::TokioIo;
 use mareedb_tls::rustls::pki_types::ServerName;
 use mareedb_tls::rustls::{ClientConfig, ProtocolVersion};
-use mareedb_tls::{FILE_BYTES_MAX, PemFile};
+use mareedb_tls::{Cause, FILE_BYTES_MAX, PemFile};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::AsRawFd;
@@ -46,6 +46,28 @@ pub struct Security {
     authorization: Option<HeaderValue>,
     /// An endpoint and the Unix socket through which it is reached.
     socket: Option<Arc<(String, PathBuf)>>,
+    tls_remedy: Option<fn(Cause) -> &'static str>,
+}
+
+/// A failure to connect that is caused by TLS.
+#[derive(Debug, thiserror::Error)]
+#[error("{prefix}{reason}", prefix = TLS_FAILS)]
+pub struct TlsFailure {
+    cause: Cause,
+    reason: String,
+}
+
+impl TlsFailure {
+    /// Searches an error of [`Security::open`] or of a [`Channel`], and its sources, for a TLS failure.
+    pub fn find<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a TlsFailure> {
+        let mut chain = std::iter::successors(Some(error), |error| error.source());
+        chain.find_map(|error| error.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref())
+    }
+
+    /// Returns the kind of failure.
+    pub fn kind(&self) -> Cause {
+        self.cause
+    }
 }
 
 /// A gRPC channel that adds the credentials to every request.
@@ -204,6 +226,18 @@ impl Security {
         Security { allow_plaintext: true, ..self }
     }
 
+    /// Appends a sentence to the reason for each TLS failure. `remedy` selects it by the cause, which
+    /// [`Error::NoConnection`] does not contain.
+    #[must_use]
+    pub fn with_tls_remedy(self, remedy: fn(Cause) -> &'static str) -> Security {
+        Security { tls_remedy: Some(remedy), ..self }
+    }
+
+    fn tls_failure(&self, cause: Cause, reason: &str) -> io::Error {
+        let reason = self.tls_remedy.map_or_else(|| reason.to_owned(), |remedy| format!("{reason}. {}", remedy(cause)));
+        io::Error::other(TlsFailure { cause, reason })
+    }
+
     /// Routes connections to `endpoint` through a node's `admin.sock`, provided that the socket can be opened now.
     #[must_use]
     pub fn through_socket(self, endpoint: &str, path: PathBuf) -> Security {
@@ -240,16 +274,16 @@ impl Security {
                 Ok(stream) => return Ok(Box::new(stream)),
                 Err(_) if self.allow_plaintext => stream = connect_tcp(endpoint).await?,
                 Err(error) => {
-                    let reason = mareedb_tls::tls_error(&error).map_or_else(|| error.to_string(), mareedb_tls::explain);
-                    return Err(io::Error::other(format!("{TLS_FAILS}{reason}")));
+                    let (cause, reason) = mareedb_tls::tls_error(&error)
+                        .map_or_else(|| (Cause::Other, error.to_string()), mareedb_tls::diagnose);
+                    return Err(self.tls_failure(cause, &reason));
                 }
             }
         }
         let (own, other) = (stream.local_addr()?.ip(), stream.peer_addr()?.ip());
         if self.authorization.is_some() && own != other && !other.to_canonical().is_loopback() {
-            return Err(io::Error::other(format!(
-                "{TLS_FAILS}credentials are not sent to another machine over an unencrypted connection"
-            )));
+            let reason = "credentials are not sent to another machine over an unencrypted connection";
+            return Err(self.tls_failure(Cause::Other, reason));
         }
         Ok(Box::new(stream))
     }

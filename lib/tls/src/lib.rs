@@ -91,36 +91,64 @@ pub fn is_plaintext(error: &Error) -> bool {
     matches!(error, Error::InvalidMessage(_))
 }
 
+/// The cause of a failed handshake, as far as it determines the remedy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Cause {
+    /// The peer does not use TLS.
+    PlaintextPeer,
+    /// The peer rejected the certificate of this side.
+    OwnCertificateRejected,
+    /// The peer's certificate is not valid for the name or address that was dialled.
+    WrongName,
+    /// Any other cause, such as an untrusted CA.
+    Other,
+}
+
 /// Returns a human-readable reason for a failed handshake.
-///
-/// The CLI matches the phrase "that it was shown" to detect that its own certificate was rejected.
 pub fn explain(error: &Error) -> String {
+    diagnose(error).1
+}
+
+/// Returns the cause of a failed handshake, and a human-readable reason.
+pub fn diagnose(error: &Error) -> (Cause, String) {
     use AlertDescription::{
         AccessDenied, BadCertificate, CertificateExpired, CertificateUnknown, DecryptError, UnknownCA,
         UnsupportedCertificate,
     };
+    use CertificateError::{
+        ApplicationVerificationFailure, BadSignature, NotValidForName, NotValidForNameContext, UnknownIssuer,
+    };
+    let rejected = |reason: &str| (Cause::OwnCertificateRejected, reason.to_owned());
+    let other = |reason: &str| (Cause::Other, reason.to_owned());
     match error {
-        _ if is_plaintext(error) => "the peer does not use TLS".into(),
-        Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-            "the peer's certificate was issued by an untrusted CA".into()
+        _ if is_plaintext(error) => (Cause::PlaintextPeer, "the peer does not use TLS".into()),
+        Error::InvalidCertificate(UnknownIssuer | BadSignature) => {
+            other("the peer's certificate was issued by an untrusted CA")
         }
-        Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {
-            "the peer's certificate does not identify a node of this cluster".into()
+        Error::InvalidCertificate(ApplicationVerificationFailure) => {
+            other("the peer's certificate does not identify a node of this cluster")
         }
-        Error::InvalidCertificate(reason) => format!("the peer's certificate is invalid: {reason}"),
-        Error::NoCertificatesPresented => "the peer presented no certificate".into(),
+        Error::InvalidCertificate(reason) => {
+            let is_name = matches!(reason, NotValidForName | NotValidForNameContext { .. });
+            (
+                if is_name { Cause::WrongName } else { Cause::Other },
+                format!("the peer's certificate is invalid: {reason}"),
+            )
+        }
+        Error::NoCertificatesPresented => other("the peer presented no certificate"),
         Error::AlertReceived(UnknownCA | DecryptError) => {
-            "the peer does not trust the CA of the certificate that it was shown".into()
+            rejected("the peer does not trust the CA of the certificate that it was shown")
         }
         Error::AlertReceived(CertificateExpired) => {
-            "according to the peer's clock, the certificate that it was shown has expired or is not valid yet".into()
+            rejected("according to the peer's clock, the certificate that it was shown has expired or is not valid yet")
         }
         Error::AlertReceived(AccessDenied) => {
-            "the peer reports that the certificate that it was shown does not identify a node of its cluster".into()
+            rejected("the peer reports that the certificate that it was shown does not identify a node of its cluster")
         }
         Error::AlertReceived(BadCertificate | CertificateUnknown | UnsupportedCertificate) => {
-            "the peer rejected the certificate that it was shown".into()
+            rejected("the peer rejected the certificate that it was shown")
         }
-        other => other.to_string(),
+        _ => (Cause::Other, error.to_string()),
     }
 }

@@ -233,3 +233,15 @@ fn the_released_function_names_detect_a_server_without_tls() {
     let error = shown_by(&mut client, "node1").unwrap_err();
     assert!(failure(&error).is_some_and(is_plain), "{error}");
 }
+
+#[test]
+fn handshake_errors_have_a_cause() {
+    for (error, cause) in [
+        (Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType), Cause::PlaintextPeer),
+        (Error::AlertReceived(AlertDescription::CertificateExpired), Cause::OwnCertificateRejected),
+        (CertificateError::NotValidForName.into(), Cause::WrongName),
+        (CertificateError::Expired.into(), Cause::Other),
+    ] {
+        assert_eq!(diagnose(&error).0, cause, "{error}");
+    }
+}

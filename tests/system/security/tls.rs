@@ -133,7 +133,7 @@ async fn curl_and_openssl_connect_and_plaintext_clients_get_a_remedy() {
     other.run(&["issue", "--user", "anna"]).unwrap();
     assert_fails(
         command(node, "get k --cert").arg(other.file("anna")).arg("--ca").arg(&file),
-        "the peer does not trust the CA of the certificate that it was shown",
+        "7001: TLS: the peer does not trust the CA of the certificate that it was shown. The node rejected your client",
     );
 }
 

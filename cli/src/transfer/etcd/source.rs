@@ -77,7 +77,7 @@ impl Source {
             reason if reason.contains("user name") || reason.contains("permission") => {
                 "Specify a user who may read all imported keys, with --etcd-user or --etcd-cert."
             }
-            reason if reason.contains("TLS") || self.url.starts_with("https://") => {
+            _ if mareedb_client::TlsFailure::find(status).is_some() || self.url.starts_with("https://") => {
                 "You may need --etcd-ca FILE, --etcd-cert FILE and --etcd-key FILE."
             }
             _ => "Specify the client URL of a running etcd 3, for example http://10.0.0.5:2379. Use https:// for TLS.",

@@ -14,6 +14,7 @@ pub mod error;
 pub mod etcd;
 pub mod keys;
 pub mod rest;
+pub mod size;
 pub mod time;
 pub mod values;
 

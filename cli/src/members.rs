@@ -7,6 +7,7 @@ use crate::connect::has_local_only_permissions;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use crate::progress::Progress;
+use crate::table::size;
 use crate::wait::is_older;
 use mareedb_api::rest::Jobs;
 use mareedb_api::v1;
@@ -28,18 +29,6 @@ const APPROVALS: &str = "approvals";
 /// Retry policy for requests that start a job. One node gets the full timeout, because it may need that long to reach
 /// another node.
 const START_JOB: Repeat<'static> = Repeat::Never;
-
-/// Formats a size in decimal units.
-fn size(bytes: u64) -> String {
-    let units = ["kB", "MB", "GB", "TB"];
-    let mut value = bytes as f64 / 1_000.0;
-    let mut unit = 0;
-    while value >= 999.95 && unit + 1 < units.len() {
-        value /= 1_000.0;
-        unit += 1;
-    }
-    format!("{value:.1} {}", units[unit])
-}
 
 /// Formats the progress of a data sync, with its rate and the estimated time remaining.
 fn progress(job: &v1::Job, elapsed: Duration) -> String {
@@ -464,23 +453,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_human_readable() {
-        for (bytes, text) in [
-            (0, "0.0 kB"),
-            (1_500, "1.5 kB"),
-            (999_949, "999.9 kB"),
-            (999_951, "1.0 MB"),
-            (12_400_000_000, "12.4 GB"),
-            (5_000_000_000_000_000, "5000.0 TB"),
-        ] {
-            assert_eq!(size(bytes), text);
-        }
-    }
-
-    #[test]
     fn progress_has_rate_and_time_left() {
         let job = v1::Job { done_bytes: 250_000_000, total_bytes: 1_000_000_000, ..v1::Job::default() };
         let text = progress(&job, Duration::from_secs(5));
-        assert_eq!(text, "250.0 MB of 1.0 GB (25 %), 50.0 MB/s, 15s left");
+        assert_eq!(text, "250 MB of 1 GB (25 %), 50 MB/s, 15s left");
     }
 }

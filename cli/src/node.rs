@@ -159,6 +159,6 @@ mod tests {
         };
         let text = render(&status);
         assert!(text.starts_with("Node: node1 (serving), up 1 min, version 0.1.0\n"), "{text}");
-        assert!(text.contains("storaged  running  77   0 ms  2         5.0 MB  signal 9 (SIGKILL)"), "{text}");
+        assert!(text.contains("storaged  running  77   0 ms  2         5 MB    signal 9 (SIGKILL)"), "{text}");
     }
 }

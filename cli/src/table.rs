@@ -1,5 +1,6 @@
 //! Human-readable formatting of tables, numbers, sizes and durations.
 
+pub use mareedb_api::size::show as size;
 use unicode_width::UnicodeWidthStr;
 
 /// Formats rows with their columns aligned by display width. The last column is not padded.
@@ -36,18 +37,6 @@ pub fn thousands(number: u64) -> String {
     out
 }
 
-/// Formats a size in decimal units, such as 12.4 GB.
-pub fn size(bytes: u64) -> String {
-    let units = ["B", "kB", "MB", "GB", "TB", "PB"];
-    let mut value = bytes as f64;
-    let mut unit = 0;
-    while value >= 1000.0 && unit + 1 < units.len() {
-        value /= 1000.0;
-        unit += 1;
-    }
-    if unit == 0 { format!("{bytes} B") } else { format!("{value:.1} {}", units[unit]) }
-}
-
 /// Formats milliseconds as a duration, such as 340 ms, 1.9 s, 12 s, 3 min or 2 h 5 min.
 pub fn ago(ms: u64) -> String {
     match ms {
@@ -76,8 +65,6 @@ mod tests {
         assert_eq!(thousands(14_203), "14,203");
         assert_eq!(thousands(7), "7");
         assert_eq!(thousands(1_000_000), "1,000,000");
-        assert_eq!(size(12_400_000_000), "12.4 GB");
-        assert_eq!(size(999), "999 B");
         assert_eq!(ago(7_500_000), "2 h 5 min");
         let seconds = [1_000, 1_940, 9_999, 59_999].map(ago);
         assert_eq!(seconds, ["1 s", "1.9 s", "9.9 s", "59 s"]);

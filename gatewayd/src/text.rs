@@ -1,5 +1,6 @@
 //! Formats numbers, lists and messages for display.
 
+pub(crate) use mareedb_api::size::show as bytes;
 use mareedb_ipc::wire::ETCD_GROUP;
 
 /// Names a group that holds keys: `partition 3` or `the etcd group`.
@@ -32,23 +33,6 @@ pub(crate) fn micros(us: u64) -> String {
         0..10_000 => format!("{} ms", tenths(us, 1_000)),
         _ => duration(us / 1_000),
     }
-}
-
-/// Formats a byte count in a suitable unit, such as `12.4 GB`.
-pub(crate) fn bytes(bytes: u64) -> String {
-    let units = ["kB", "MB", "GB", "TB", "PB"];
-    let mut unit: u64 = 1_000;
-    for (at, name) in units.iter().enumerate() {
-        if bytes < unit.saturating_mul(1_000) || at + 1 == units.len() {
-            return if bytes < unit * 100 && at > 0 {
-                format!("{} {name}", tenths(bytes, unit))
-            } else {
-                format!("{} {name}", bytes.div_ceil(unit))
-            };
-        }
-        unit *= 1_000;
-    }
-    unreachable!("the largest unit covers all remaining values")
 }
 
 /// Formats a quotient with one decimal place, which is omitted if it is 0.
@@ -142,20 +126,6 @@ mod tests {
     #[test]
     fn microseconds_are_formatted_as_milliseconds() {
         assert_eq!([90, 1_340, 64_200].map(micros), ["0 ms", "1.3 ms", "64 ms"]);
-    }
-
-    #[test]
-    fn bytes_have_the_unit_that_fits() {
-        for (number, text) in [
-            (0, "0 kB"),
-            (1, "1 kB"),
-            (1_400_000, "1.4 MB"),
-            (12_400_000_000, "12.4 GB"),
-            (367_000_000_000, "367 GB"),
-            (u64::MAX, "18447 PB"),
-        ] {
-            assert_eq!(bytes(number), text);
-        }
     }
 
     #[test]

@@ -230,7 +230,7 @@ fn the_first_view_is_the_guides_table_with_the_verdict_below() {
 fn each_view_has_its_rows() {
     let daemons = render_80x24("2");
     assert!(daemons[0].starts_with(" No daemon status is available for node3."));
-    let storaged = " node1  storaged  restarting  2 h 5 min  12        41.0 MB  3 %   killed by signal 9";
+    let storaged = " node1  storaged  restarting  2 h 5 min  12        41 MB   3 %   killed by signal 9";
     assert_eq!(daemons[3], storaged[..80].trim_end());
     let silent = " node2  gatewayd  silent ";
     assert!(daemons[4].starts_with(silent), "the node's state should replace a stale daemon state: {daemons:?}");

@@ -36,8 +36,9 @@ export function formatDuration(ms: number): string {
   return `${Math.floor(ms / DAY)} d`;
 }
 
+/** Formats a size by the rules of api/src/size.rs. */
 export function bytes(value: number): string {
-  const units = ["B", "KB", "MB", "GB", "TB", "PB"];
+  const units = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
   let index = 0;
   let rest = value;
   while (rest >= 999.5 && index < units.length - 1) {

@@ -40,7 +40,7 @@ test("the console charts a new cluster's writes and reports a killed node", asyn
   await waitForAllNodes(page);
   await page.getByRole("heading", { name: "Last 10 minutes" }).waitFor();
   await page.waitForFunction(() => [...document.querySelectorAll(".heat")].some((path) => path.getBoundingClientRect().width > 20));
-  assert.doesNotMatch(await page.locator("#partitions").innerText(), /\b0 kB/);
+  assert.doesNotMatch(await page.locator("#partitions").innerText(), /\b0 B/);
   await page.locator("#integrity").getByText("All 3 replicas have the same history.").waitFor();
   assert.deepEqual(await axeViolations(page), []);
   await screenshot(page, "real-healthy");

@@ -20,7 +20,7 @@ test("numbers are rounded and formatted with a unit", () => {
     "2.1 s",
     "27 min",
   ]);
-  assert.deepEqual([999, 12.4e9, 367e9, 999.7e9].map(bytes), ["999 B", "12.4 GB", "367 GB", "1 TB"]);
+  assert.deepEqual([999, 1500, 12.4e9, 367e9, 999.7e9].map(bytes), ["999 B", "1.5 kB", "12.4 GB", "367 GB", "1 TB"]);
   assert.deepEqual([-5, 40_000, 300_000, 4 * 86_400_000].map(formatDuration), ["0 s", "40 s", "5 min", "4 d"]);
 });
 

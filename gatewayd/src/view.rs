@@ -1,9 +1,9 @@
 //! Lookups in the cluster state that consensusd reports.
 
 use crate::text::sanitize;
-use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::tamperlock::ChainView;
 use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
+use mareedb_ipc::wire::{META_GROUP, NodeId};
 
 /// Returns a node's name, falling back to its id if it has left the cluster.
 pub(crate) fn node_name(view: &ClusterView, node: NodeId) -> String {
@@ -12,6 +12,11 @@ pub(crate) fn node_name(view: &ClusterView, node: NodeId) -> String {
         None if view.me.id == Some(node) => view.me.name.clone(),
         None => node.to_string(),
     }
+}
+
+/// Returns the cluster's leader, which is that of the meta group. A partition may have another leader.
+pub(crate) fn cluster_leader(view: &ClusterView) -> Option<NodeId> {
+    view.group(META_GROUP)?.leader
 }
 
 /// Returns the URL of a member's etcd API, or `None` if it does not serve that API. A member announces `http` until its

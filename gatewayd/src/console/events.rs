@@ -29,8 +29,9 @@ pub(super) fn events(
         outages.iter().any(is_near)
     };
     let mut events: Vec<Ranked> = outages.iter().map(|outage| (0, outage.event(leaders))).collect();
-    let has_several_groups = changes.iter().any(|change| change.group > 1);
+    let has_several_groups = changes.iter().any(|change| change.group != 1);
     let new_leader_text = |change: &v1::LeaderChange| match has_several_groups {
+        true if change.group == 0 => format!("{} became leader of the cluster", change.to),
         true => format!("{} became leader of {}", change.to, crate::text::data_group(change.group)),
         false => format!("{} became leader", change.to),
     };

@@ -262,7 +262,11 @@ impl Console {
         let view = self.router.view();
         let members = view.iter().flat_map(|view| &view.members);
         let names: BTreeMap<u64, String> = members.map(|member| (member.id.0, member.name.clone())).collect();
-        let elections = self.elections.lock().clone();
+        let mut elections = self.elections.lock().clone();
+        if !self.router.is_partitioned() {
+            // The meta group changes its leader together with the only partition, so each change would appear twice.
+            elections.retain(|election| election.group != 0);
+        }
         let mut history = history::history(window, now_ms, &samples, &hour, &elections, &names, self.router.is_bft());
         history.day = Some(history::day(now_ms, &day));
         history.slow = Some(slow_requests::slowest(&self.stats.slow(now_ms), &names));

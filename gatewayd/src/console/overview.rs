@@ -9,7 +9,6 @@ use crate::telemetry::metrics::{DISK, STEPS};
 use crate::text::{bytes, duration, list, micros};
 use mareedb_api::values::MemberStatus;
 use mareedb_api::{SCHEMA_VERSION, v1};
-use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
 
@@ -103,17 +102,13 @@ fn non_zero(number: u64) -> Option<u64> {
     (number > 0).then_some(number)
 }
 
-fn is_leader(view: &ClusterView, id: NodeId) -> bool {
-    view.groups.iter().any(|group| group.leader == Some(id) && group.partition.is_none())
-}
-
 fn node(
     input: &DiagnosticInput<'_>,
     view: &ClusterView,
     diagnosis: &Diagnosis,
     member: &MemberView,
 ) -> v1::NodeOverview {
-    let is_leader = is_leader(view, member.id);
+    let is_leader = crate::view::cluster_leader(view) == Some(member.id);
     let (state, state_text) = state(input, diagnosis, member, is_leader);
     let mut overview = v1::NodeOverview {
         name: member.name.clone(),

@@ -200,7 +200,7 @@ fn no_leadership(input: &DiagnosticInput<'_>, view: &ClusterView, voters: &Voter
         .map(|group| group.id.to_string())
         .collect();
     let meta = view.group(META_GROUP);
-    let meta_leader = meta.and_then(|meta| meta.leader);
+    let meta_leader = crate::view::cluster_leader(view);
     if view.members.is_empty() || meta.is_none() {
         Some(starting())
     } else if let Some(found) = meta_leader.and_then(|_| partition_without_quorum(view)) {
@@ -346,8 +346,7 @@ pub(super) fn host(addr: &str) -> &str {
 /// Returns the finding for a lagging member. Unless it cannot reach the leader, the usual cause is a slow disk.
 fn lagging(input: &DiagnosticInput<'_>, view: &ClusterView, member: &MemberView, status: MemberStatus) -> v1::Reason {
     let name = &member.name;
-    let leader = view.groups.iter().find_map(|group| group.leader);
-    let leader = leader.and_then(|leader| view.member(leader));
+    let leader = crate::view::cluster_leader(view).and_then(|leader| view.member(leader));
     if let Some(leader) = leader
         && input.is_disconnected_from(member, leader)
     {

@@ -6,7 +6,6 @@ use crate::daemons::StatusPages;
 use crate::router::Router;
 use crate::telemetry::metrics::STEPS;
 use mareedb_api::v1;
-use mareedb_ipc::wire::FIRST_DATA_GROUP;
 use mareedb_ipc::{Cell, DaemonStatus, Gauge, Role, SampleStore, Series};
 use prost::Message;
 use std::collections::VecDeque;
@@ -209,14 +208,9 @@ fn full_in_s(free: &[(u64, u64)]) -> Option<u64> {
 /// Fills in the sample's leader, restart counts and disk state.
 fn add_gauges(sample: &mut v1::Sample, router: &Router, status_pages: &StatusPages) {
     let gauge = |gauge| status_pages.storage.get(gauge);
-    let view = router.view();
-    // Once partitions have metadata records, each has its own leader, so report the meta group's leader.
-    let data = view.as_ref().and_then(|view| {
-        view.groups
-            .iter()
-            .rfind(|group| group.partition.is_none() && (group.id == FIRST_DATA_GROUP || view.groups.len() > 1))
-    });
-    sample.leader = data.and_then(|group| group.leader).map_or(0, |id| id.0);
+    // Until the keys are split, the cluster serves nothing while its only partition has no leader.
+    let view = router.view().filter(|view| view.groups.iter().all(|it| it.partition.is_some() || it.leader.is_some()));
+    sample.leader = view.and_then(|view| crate::view::cluster_leader(&view)).map_or(0, |id| id.0);
     let restarts = Role::DAEMONS.map(|role| {
         let status: Option<DaemonStatus> = status_pages.supervisor.read(Cell::Daemon(role));
         status.map_or(0, |status| u32::try_from(status.restarts).unwrap_or(u32::MAX))

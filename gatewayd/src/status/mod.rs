@@ -32,7 +32,7 @@ pub(crate) fn before_view(router: &Router) -> v1::ClusterStatusResponse {
 /// Builds the response to `GET /v1/cluster`.
 pub(crate) fn cluster(view: &ClusterView, diagnosis: Diagnosis, chains: &[v1::Chain]) -> v1::ClusterStatusResponse {
     let meta = view.group(META_GROUP);
-    let leader = meta.and_then(|meta| meta.leader);
+    let leader = crate::view::cluster_leader(view);
     let online = view.members.iter().filter(|member| member.online).count();
     // Exclude joining members from the lag: the initial sync takes time, and nothing depends on them yet.
     let joined = view.members.iter().filter(|member| !member.joining);

@@ -26,7 +26,8 @@ export function Details({ overview, feedState, select }: Props) {
   const all = nodes.map((node) => node.name);
   const names = shortNames(all, 16);
   const isBft = overview.bft?.state === "on" || overview.bft?.state === "alarm";
-  const hasGroups = (partitions?.items.length ?? 0) > 1 || Boolean(partitions?.etcd);
+  const hasMetaElections = Boolean(history?.leader_changes.some((change) => change.group === 0));
+  const hasGroups = (partitions?.items.length ?? 0) > 1 || Boolean(partitions?.etcd) || hasMetaElections;
   return (
     <>
       <div class="with-sidebar">

@@ -185,7 +185,7 @@ fn leaders(from: u64, until: u64, samples: &SamplesByNode, names: &BTreeMap<u64,
     spans
 }
 
-/// Returns the latest leader changes of the data partitions, newest first. They may predate the window.
+/// Returns the latest leader changes, newest first. They may predate the window.
 fn leader_changes(from: u64, samples: &SamplesByNode, elections: &[v1::Election]) -> Vec<v1::LeaderChange> {
     const SHOWN_MAX: usize = 20;
     let mut changes = Vec::new();
@@ -193,8 +193,7 @@ fn leader_changes(from: u64, samples: &SamplesByNode, elections: &[v1::Election]
         let mut before = elections[at + 1..].iter();
         let before = before.find(|before| before.group == election.group);
         let is_change = before.is_none_or(|before| before.leader != election.leader);
-        // Groups nearly always change leaders together, and only the data partitions affect clients.
-        if !is_change || election.group == 0 {
+        if !is_change {
             continue;
         }
         // No writes were waiting before the first election.

@@ -197,3 +197,13 @@ fn late_report_does_not_lower_the_latest_rate() {
     let rates: Vec<f64> = history.points.iter().map(|point| point.writes_per_s).collect();
     assert!(rates.iter().all(|rate| *rate == 5.0), "{rates:?}");
 }
+
+#[test]
+fn a_change_of_the_clusters_leader_is_listed() {
+    let reason = "node2 handed over".into();
+    let election = v1::Election { at_unix_ms: NOW - 9_000, group: 0, term: 2, leader: "node1".into(), reason };
+    let before = v1::Election { at_unix_ms: NOW - 9_000_000, leader: "node2".into(), ..election.clone() };
+    let history = build_history(&SamplesByNode::new(), &[election, before]);
+    assert_eq!(history.leader_changes[0].to, "node1");
+    assert_eq!(history.events[0].text, "node1 became leader of the cluster: node2 handed over.");
+}

@@ -6,6 +6,7 @@ import { Panel } from "../ui/panel";
 import { Scroll } from "../ui/scroll";
 
 const MAX_ROWS = 8;
+const GROUP_NAMES: Record<number, string> = { 0: "meta", [ETCD_GROUP]: "etcd" };
 
 interface Props {
   changes: LeaderChange[];
@@ -43,7 +44,7 @@ export function Elections({ changes, names, now, hasGroups }: Props) {
               {changes.slice(0, hasGroups ? undefined : MAX_ROWS).map((change) => (
                 <tr key={`${change.at_unix_ms} ${change.group}`}>
                   <td>{formatTimestamp(change.at_unix_ms, now)}</td>
-                  {hasGroups && <td class="num">{change.group === ETCD_GROUP ? "etcd" : change.group}</td>}
+                  {hasGroups && <td class="num">{GROUP_NAMES[change.group] ?? change.group}</td>}
                   <td class="nowrap">
                     {names.get(change.from) ?? (change.from || "?")} → {names.get(change.to) ?? (change.to || "none")}
                   </td>

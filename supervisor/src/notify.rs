@@ -1,10 +1,12 @@
 //! Implements systemd's notification protocol, which sends datagrams of `KEY=value` lines to NOTIFY_SOCKET.
 //!
 //! The protocol is too small to justify a dependency. If the variable is unset, notifications do nothing, so the node
-//! also runs without systemd. Failed sends are left to systemd's timeouts, because a retry could block.
+//! also runs without systemd. Sending never blocks: if systemd's queue is full, the message is sent again later.
 
 use nix::time::{ClockId, clock_gettime};
+use std::collections::VecDeque;
 use std::ffi::{OsStr, OsString};
+use std::io::ErrorKind;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -19,6 +21,8 @@ pub struct Notifier {
     watchdog: Option<Duration>,
     status: String,
     ready: bool,
+    /// The messages for which systemd's queue had no space, with at most one per key.
+    unsent: VecDeque<String>,
 }
 
 impl Notifier {
@@ -46,6 +50,7 @@ impl Notifier {
             socket,
             status: String::new(),
             ready: false,
+            unsent: VecDeque::new(),
         }
     }
 
@@ -57,12 +62,15 @@ impl Notifier {
     }
 
     /// Notifies systemd that the main loop is running.
-    pub fn watchdog(&self) {
+    pub fn watchdog(&mut self) {
         self.send("WATCHDOG=1");
     }
 
     /// Sets the line that `systemctl status` shows. Sends it only if it has changed.
+    ///
+    /// Call this on every tick, because it also retries the unsent messages.
     pub fn status(&mut self, text: &str) {
+        self.flush();
         if self.status != text {
             text.clone_into(&mut self.status);
             self.send(&format!("STATUS={}", text.replace('\n', " ")));
@@ -82,27 +90,39 @@ impl Notifier {
     }
 
     /// Reports that a reload has started.
-    pub fn reloading(&self) {
+    pub fn reloading(&mut self) {
         let now_usec =
             clock_gettime(ClockId::CLOCK_MONOTONIC).map(|now| Duration::from(now).as_micros()).unwrap_or_default();
         self.send(&format!("RELOADING=1\nMONOTONIC_USEC={now_usec}"));
     }
 
     /// Reports that a reload has finished. Sends READY only if the service was ready before.
-    pub fn reloaded(&self) {
+    pub fn reloaded(&mut self) {
         if self.ready {
             self.send("READY=1");
         }
     }
 
     /// Reports that the node is shutting down.
-    pub fn stopping(&self) {
+    pub fn stopping(&mut self) {
         self.send("STOPPING=1");
     }
 
-    fn send(&self, message: &str) {
-        if let Some((socket, address)) = &self.socket {
-            let _ = socket.send_to_addr(message.as_bytes(), address);
+    fn send(&mut self, message: &str) {
+        self.unsent.retain(|older| older.split('=').next() != message.split('=').next());
+        self.unsent.push_back(message.to_owned());
+        self.flush();
+    }
+
+    fn flush(&mut self) {
+        while let Some(message) = self.unsent.front() {
+            if let Some((socket, address)) = &self.socket
+                && let Err(error) = socket.send_to_addr(message.as_bytes(), address)
+                && matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::OutOfMemory)
+            {
+                return;
+            }
+            self.unsent.pop_front();
         }
     }
 }
@@ -160,5 +180,22 @@ mod tests {
         silent.ready();
         assert_eq!(silent.watchdog_interval(), None);
         assert!(Notifier::new(Some("vsock:1:2".into()), None).socket.is_none());
+    }
+
+    #[test]
+    fn messages_are_sent_again_once_a_full_queue_has_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("notify");
+        let socket = UnixDatagram::bind(&path).unwrap();
+        socket.set_nonblocking(true).unwrap();
+        let mut notifier = Notifier::new(Some(path.into_os_string()), None);
+        let (sender, address) = notifier.socket.as_ref().unwrap();
+        while sender.send_to_addr(b"OTHER=1", address).is_ok() {}
+        notifier.status("starting");
+        notifier.status("serving");
+        notifier.ready();
+        while socket.recv(&mut [0; 16]).is_ok() {}
+        notifier.status("serving");
+        assert_eq!([received(&socket), received(&socket)], ["STATUS=serving", "READY=1"]);
     }
 }

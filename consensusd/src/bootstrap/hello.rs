@@ -97,13 +97,21 @@ impl Bootstrap {
         if awaited.is_empty() {
             return Some(waiting("all members have accepted the cluster".into()));
         }
-        let missing: Vec<String> = missing.map(label).collect();
-        // The missing members may have accepted the cluster without any other node knowing.
+        let is_silent = |info: &NodeInfo| {
+            let mut present = self.hellos.values().map(|hello| &hello.info).chain([&self.me]);
+            !present.any(|other| other.incarnation == info.incarnation)
+        };
+        // A silent member may have accepted the cluster without any other node knowing. Any other is about to respond.
+        let remedy = if missing.clone().any(is_silent) {
+            ". If one of these is permanently lost, stop all nodes, empty their data directories (which hold no data \
+             yet), and start them again"
+        } else {
+            ""
+        };
+        let missing = Vec::from_iter(missing.map(label)).join(", ");
         let message = format!(
-            "cluster {} is accepted by this node; waiting for acceptance by {}. If one of these is permanently \
-             lost, stop all nodes, empty their data directories (which hold no data yet), and start them again",
-            accepted.cluster,
-            missing.join(", ")
+            "cluster {} is accepted by this node; waiting for acceptance by {missing}{remedy}",
+            accepted.cluster
         );
         Some(Forming { message, awaited })
     }

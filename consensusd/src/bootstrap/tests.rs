@@ -71,3 +71,25 @@ fn only_members_acceptances_are_remembered() {
     assert!(bootstrap.acceptances.contains(&member.incarnation));
     assert!(bootstrap.acceptances.len() <= 3);
 }
+
+#[test]
+fn emptying_the_data_directories_is_advised_only_if_a_member_is_silent() {
+    let mut bootstrap = started(&["10.0.0.2:7001".to_owned(), "10.0.0.3:7001".to_owned()]);
+    for Member { info, .. } in &formed().members[1..] {
+        let hello = Message::Hello {
+            info: info.clone(),
+            met: BTreeSet::new(),
+            peers: Vec::new(),
+            cluster: None,
+            min_members: 3,
+        };
+        bootstrap.connected(&info.addr, info.incarnation, None);
+        bootstrap.message(&info.addr, info.incarnation, hello, 0);
+    }
+    bootstrap.accept(formed(), None);
+    for (now, is_advised) in [(100, false), (SILENCE_MS + 1, true)] {
+        bootstrap.tick(now);
+        let message = bootstrap.forming().unwrap().message;
+        assert_eq!(message.contains("empty their data"), is_advised, "{message}");
+    }
+}

@@ -167,6 +167,7 @@ impl Command {
         };
         match self {
             Tamperlock(tamperlock::Command::Receipt(_)) => AccessKind::Keys,
+            Command::Import(import) if import.is_restore() => AccessKind::Administration,
             Auth(_) | Backup(_) | Cert(_) | Cluster(_) | Debug(_) | Doctor | Licence(_) | Node(_) | Partition(_)
             | Restore(_) | Role(_) | Tamperlock(_) | User(_) => AccessKind::Administration,
             _ => AccessKind::Keys,
@@ -423,5 +424,13 @@ mod tests {
         assert_eq!(long_duration("2h"), Ok(Duration::from_secs(7_200)));
         assert_eq!(long_duration("2d"), Ok(Duration::from_secs(172_800)));
         assert!(long_duration("2y").is_err());
+    }
+
+    #[test]
+    fn only_an_import_into_the_etcd_key_space_uses_the_admin_socket() {
+        for (space, expected) in [("etcd", AccessKind::Administration), ("native", AccessKind::Keys)] {
+            let line = ["maree-db-cli", "import", "--etcd", "etcd1", "--space", space];
+            assert!(parse(line.map(OsString::from)).unwrap().command.access_kind() == expected, "{space}");
+        }
     }
 }

@@ -221,8 +221,13 @@ impl Import {
         Ok((total, longest))
     }
 
+    /// Returns whether the node treats this import as a restore, which needs a privilege instead of access to keys.
+    pub fn is_restore(&self) -> bool {
+        self.space == Space::Etcd
+    }
+
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
-        if self.space == Space::Etcd {
+        if self.is_restore() {
             let Some(url) = self.etcd.filter(|_| self.prefix.is_none()) else {
                 let reason = "--space etcd imports a whole etcd: specify --etcd URL, without a file or --prefix";
                 return Err(Failure::Usage(reason.into()));

@@ -111,9 +111,7 @@ impl Condition {
         if self.only_healthy {
             return "Cluster: HEALTHY\n".into();
         }
-        // The previous version is unknown. If a later one is in use, this may be a rollback.
-        let mut known = status.members.iter().map(|member| &*member.version).chain([env!("CARGO_PKG_VERSION")]);
-        let is_upgrade = self.version.as_ref().is_some_and(|version| !known.any(|other| is_older(version, other)));
+        let is_upgrade = self.version.as_ref().is_some_and(|version| is_upgrade(status, version));
         let mut text = match (&self.node, &self.version) {
             (Some(node), Some(version)) if !is_upgrade => format!("{node} rejoined cluster, running {version}.\n"),
             (Some(node), Some(version)) => {
@@ -131,6 +129,14 @@ impl Condition {
         }
         text
     }
+}
+
+/// Returns whether there is evidence of an upgrade to `version`. A node does not report its previous version, so the
+/// end of a rollback looks like a plain restart.
+fn is_upgrade(status: &v1::ClusterStatusResponse, version: &str) -> bool {
+    let known = || status.members.iter().map(|member| &*member.version).chain([env!("CARGO_PKG_VERSION")]);
+    let can_finalize = status.notices.iter().any(|notice| notice.code == "UPGRADE_CAN_BE_FINISHED");
+    !known().any(|other| is_older(version, other)) && (can_finalize || known().any(|other| is_older(other, version)))
 }
 
 /// Returns whether `version` precedes `other`. The result is false if either is unknown.
@@ -199,6 +205,12 @@ mod tests {
         assert_eq!(report(["9.9.0", "9.10.0", ""]), "node1 rejoined cluster, running 9.9.0.\n");
         assert_eq!(report(["9.10.0", "9.9.0", ""]), "node1 upgraded to 9.10.0 and rejoined cluster.\n");
         assert_eq!(report(["0.3.0"; 3]), "node1 rejoined cluster, running 0.3.0.\nAll nodes running 0.3.0.\n");
+        // The CLI is usually replaced together with the last node.
+        let own = env!("CARGO_PKG_VERSION");
+        assert!(!report([own; 3]).contains("upgrade"));
+        let mut upgraded = status([own; 3], ["ok"; 3]);
+        upgraded.notices.push(v1::Reason { code: "UPGRADE_CAN_BE_FINISHED".into(), ..v1::Reason::default() });
+        assert!(is_upgrade(&upgraded, own));
     }
 
     #[test]

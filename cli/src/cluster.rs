@@ -86,7 +86,8 @@ pub enum Command {
     },
     /// List the membership changes in progress.
     Jobs,
-    /// Move leadership and new clients away from a node before stopping it. Restarting the node clears the drain.
+    /// Move leadership and new clients away from a node before stopping it. To return it to service, restart it or
+    /// run `cluster undrain`.
     Drain {
         /// Name of the node.
         name: String,

@@ -433,4 +433,10 @@ mod tests {
             assert!(parse(line.map(OsString::from)).unwrap().command.access_kind() == expected, "{space}");
         }
     }
+
+    #[test]
+    fn the_help_for_drain_names_its_opposite() {
+        let help = parse(["maree-db-cli", "cluster", "drain", "--help"].map(OsString::from)).err().unwrap();
+        assert!(help.to_string().contains("undrain"), "{help}");
+    }
 }

@@ -452,7 +452,7 @@ impl Grant {
     pub(crate) fn missing_permission(&self, requirement: Requirement<'_>) -> Option<String> {
         let privilege = |privilege: Power| {
             (!self.privileges.contains(&privilege))
-                .then(|| format!("perform operations that require the {} privilege", privilege.as_str()))
+                .then(|| format!("perform operations that require the {0} privilege (--power {0})", privilege.as_str()))
         };
         let denied = requirement.uses().find(|used| !self.access(used.space).allows(used.keys, used.writes));
         if let Some(KeyUse { space, keys, writes, .. }) = denied {
@@ -471,7 +471,9 @@ impl Grant {
                 return self.etcd.write.0.is_empty().then(|| "write etcd keys or use etcd leases".into());
             }
             Requirement::EtcdProofs if self.has_implied_proofs && !self.can_read_etcd(Keys::ALL) => {
-                return Some("read proofs for etcd keys without being granted the proofs privilege".into());
+                return Some(
+                    "read proofs for etcd keys without being granted the proofs privilege (--power proofs)".into(),
+                );
             }
             Requirement::EtcdProofs => return privilege(Power::Proofs),
             Requirement::Txn(txn) => txn.success.first(),

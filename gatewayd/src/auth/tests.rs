@@ -160,6 +160,8 @@ fn invalid_or_misleading_policy_changes_are_rejected() {
 fn an_undecodable_policy_denies_all_access() {
     let policy = Policy::decode(Bytes::from_static(b"\xff\xff"));
     assert!(policy.is_used() && policy.anonymous.missing_permission(Requirement::AnyPermission).is_some());
+    let backup = Requirement::Privilege(mareedb_api::values::Power::Backup);
+    assert!(policy.anonymous.missing_permission(backup).unwrap().contains("--power backup"));
 }
 
 #[tokio::test]

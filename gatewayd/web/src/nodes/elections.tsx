@@ -13,7 +13,7 @@ interface Props {
   /** Short names of the nodes. */
   names: Map<string, string>;
   now: number;
-  /** Whether several groups hold keys. */
+  /** Whether the elections may belong to several groups. */
   hasGroups: boolean;
 }
 

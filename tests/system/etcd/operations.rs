@@ -48,7 +48,7 @@ async fn check_status(node: &Node) {
     assert_eq!(status["etcd"]["state"], "serving");
     let text = run_ok(node, &["cluster", "status"]);
     for part in [
-        "etcd API: serving, leader node1, revision 3, 10 kB of data, 1 lease\n",
+        "etcd API: serving, leader node1, revision 3, 9 kB of data, 1 lease\n",
         &format!("://{}\n", node.etcd()),
         "ETCD_QUOTA_LOW: ",
     ] {

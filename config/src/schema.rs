@@ -89,7 +89,7 @@ impl Default for Server {
 pub struct Cluster {
     /// Whether the node is part of a multi-node cluster. If false or unset, it runs as a single-node cluster.
     pub enabled: bool,
-    /// Name of this node in the cluster. Defaults to the host name.
+    /// Name of this node in the cluster. Defaults to the host name at the time when the node forms or joins a cluster.
     pub node_id: Option<String>,
     /// Addresses of the other nodes as `host:port`, where the port is their `consensus_port`. Each address must be the
     /// same from every node. Listing this node is optional. Requires `enabled`.
@@ -386,7 +386,8 @@ pub struct Tls {
     /// effect within two seconds. Since 0.2.
     pub file: String,
     /// PEM file with a separate key and certificate to present to clients, for example one issued by a CA that browsers
-    /// trust. Since 0.2.
+    /// trust. A client still gets the certificate in `file` if only that one is valid for the name or address that it
+    /// uses. Since 0.2.
     pub public_file: Option<String>,
 }
 
@@ -443,7 +444,8 @@ pub struct Etcd {
     /// Port for etcd clients, which serves both gRPC and JSON. Since 0.3.
     pub port: u16,
     /// URL under which the member list announces this node to etcd clients, such as `https://db1.example:2379`. If
-    /// empty, it consists of the node's advertised address and `port`. Since 0.3.
+    /// empty, it consists of the node's advertised address and `port`. A client that uses TLS always gets the scheme
+    /// `https`. Since 0.3.
     pub advertise_url: String,
     /// Quota for the current etcd keys and values. Old versions do not count. When the data exceeds it, requests that
     /// would grow it are rejected. 0 disables the quota. Use the same value on all members that serve the API, because

@@ -162,7 +162,7 @@ impl Console {
             last_offline_ms: self.stats.last_offline_ms(),
             chains: tamperlock::chains(&self.router, view),
             is_bft: self.router.is_bft(),
-            requires_tls: self.router.config.tls.mode == mareedb_config::TlsMode::Required,
+            requires_tls: crate::service::security::requires_tls(&self.router),
             is_etcd_enabled: self.router.config.etcd.enabled,
             is_restoring: self.services.backups.is_restoring(),
         }
@@ -214,7 +214,7 @@ impl Console {
             return v1::Overview {
                 schema_version: mareedb_api::SCHEMA_VERSION,
                 at_unix_ms: now_ms,
-                observed_by: config.node_id.clone().unwrap_or_default(),
+                observed_by: self.router.config.node_name(),
                 verdict: Verdict::NoQuorum.into(),
                 level: headline.level.into(),
                 headline: headline.title,
@@ -262,7 +262,11 @@ impl Console {
         let view = self.router.view();
         let members = view.iter().flat_map(|view| &view.members);
         let names: BTreeMap<u64, String> = members.map(|member| (member.id.0, member.name.clone())).collect();
-        let elections = self.elections.lock().clone();
+        let mut elections = self.elections.lock().clone();
+        if !self.router.is_partitioned() {
+            // The meta group changes its leader together with the only partition, so each change would appear twice.
+            elections.retain(|election| election.group != 0);
+        }
         let mut history = history::history(window, now_ms, &samples, &hour, &elections, &names, self.router.is_bft());
         history.day = Some(history::day(now_ms, &day));
         history.slow = Some(slow_requests::slowest(&self.stats.slow(now_ms), &names));

@@ -57,6 +57,8 @@ pub(crate) struct Secured {
 struct State {
     mode: TlsMode,
     cluster: String,
+    /// The node's advertised address, which differs from that of its sockets behind NAT.
+    advertised: Option<IpAddr>,
     files: Certificates,
     /// The active configuration, or `None` if TLS is off.
     node: Option<Arc<NodeTls>>,
@@ -68,6 +70,15 @@ struct State {
 }
 
 impl State {
+    fn required_reason(&self, has_other_members: bool) -> Option<&'static str> {
+        match self {
+            State { mode: TlsMode::Required, .. } => Some("tls.mode is required"),
+            // ACCESS-3
+            State { has_users: true, .. } if has_other_members => Some("the cluster has users"),
+            _ => None,
+        }
+    }
+
     fn denies(&self, certificate: &Certificate) -> bool {
         certificate.fingerprints().any(|fingerprint| self.denied.contains(fingerprint))
     }
@@ -97,10 +108,11 @@ impl Default for Tls {
 }
 
 impl Tls {
-    /// Sets the TLS mode and the cluster name.
+    /// Sets the TLS mode, the cluster name and the advertised address.
     pub(crate) fn configure(&self, config: &Config) {
         self.state.send_modify(|state| {
             state.mode = config.tls.mode;
+            state.advertised = config.server.advertise_addr.as_ref().and_then(|address| address.parse().ok());
             state.cluster.clone_from(&config.cluster.name);
         });
     }
@@ -150,11 +162,15 @@ impl Tls {
 
     /// Returns the reason why this node requires TLS on peer streams, or `None` if plaintext is allowed.
     pub(crate) fn required_reason(&self) -> Option<&'static str> {
-        match *self.state.borrow() {
-            State { mode: TlsMode::Required, .. } => Some("tls.mode is required"),
-            // ACCESS-3
-            State { has_users: true, .. } => Some("the cluster has users"),
-            _ => None,
+        self.state.borrow().required_reason(true)
+    }
+
+    /// Returns whether this node rejects plaintext clients. The rule is that for peers, except that a single node may
+    /// have users without TLS. `has_other_members` is called only if it can matter.
+    pub(crate) fn is_required_of_clients(&self, has_other_members: impl FnOnce() -> bool) -> bool {
+        self.required_reason().is_some() && {
+            let has_other_members = has_other_members();
+            self.state.borrow().required_reason(has_other_members).is_some()
         }
     }
 
@@ -186,7 +202,7 @@ impl Tls {
             certificate.is_some_and(|it| it.identity.as_ref().is_some_and(|it| it.kind == Kind::Node));
         let is_outdated = |state: &State| match certificate {
             Some(it) => state.renewals.1 != since.1 || (closes_if_denied && state.denies(it)),
-            None => state.renewals.0 != since.0 || state.has_users,
+            None => state.renewals.0 != since.0 || state.required_reason(true).is_some(),
         };
         // The sender lives in `self`.
         let _ = self.state.subscribe().wait_for(is_outdated).await;
@@ -211,8 +227,10 @@ impl Tls {
             self.check_connected(handshake.io.get_ref())?;
         }
         let node = self.node().ok_or(io::ErrorKind::Unsupported)?;
-        let config = if is_node { &node.peers } else { &node.clients };
-        let stream = handshake.into_stream(config.clone()).await.inspect_err(|_| {
+        let local = handshake.io.get_ref().local_addr()?.ip();
+        let addresses = [local, self.state.borrow().advertised.unwrap_or(local)];
+        let config = if is_node { node.peers.clone() } else { node.for_client(&handshake.client_hello(), &addresses) };
+        let stream = handshake.into_stream(config).await.inspect_err(|_| {
             self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
         })?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| node.client_certificate(chain));

@@ -80,9 +80,21 @@ async fn plaintext_cluster_migrates_to_tls_and_rotates_its_ca_under_load() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn curl_and_openssl_connect_and_plaintext_clients_get_a_remedy() {
     let testbed = test_cluster(1, "");
-    let ca = require_tls(&testbed);
+    let (ca, public) = (require_tls(&testbed), authority(&testbed, "public"));
+    public.run(&["issue", "web=db.example"]).unwrap();
+    let setting = format!("public_file = '{}'", public.file("web").display());
+    testbed.cluster.nodes[0].add_setting("tls", &setting).unwrap();
     let testbed = healthy(testbed).await;
     let (node, file) = (&testbed.cluster.nodes[0], ca.file("ca"));
+    // Only the clients that request a name get the public certificate. None needs a second hello.
+    for (name, groups) in [("db.example", "X25519:P-384"), ("localhost", "P-256:P-384"), ("unknown", "P-384:X25519")] {
+        let line = format!(
+            "s_client -msg -verify_return_error -servername {name} -groups {groups} -connect {} -CAfile",
+            node.grpc()
+        );
+        let (code, output) = run(Command::new("openssl").args(line.split(' ')).arg(public.file("ca")), "");
+        assert_eq!((code, output.matches("ClientHello").count()), (0, 1), "{output}");
+    }
     let curl = |line: String| {
         run(Command::new("curl").args(["-sS", "--noproxy", "*", "--cacert"]).arg(&file).args(line.split(' ')), "")
     };
@@ -121,7 +133,7 @@ async fn curl_and_openssl_connect_and_plaintext_clients_get_a_remedy() {
     other.run(&["issue", "--user", "anna"]).unwrap();
     assert_fails(
         command(node, "get k --cert").arg(other.file("anna")).arg("--ca").arg(&file),
-        "the peer does not trust the CA of the certificate that it was shown",
+        "7001: TLS: the peer does not trust the CA of the certificate that it was shown. The node rejected your client",
     );
 }
 
@@ -223,4 +235,20 @@ fn sec_6_stalled_handshakes_do_not_block_clients_and_are_closed() {
         }
         stop_and_verify(&testbed, load).await;
     });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_keeps_its_name_when_it_differs_from_the_host_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("audit.jsonl");
+    let testbed = test_cluster(1, &format!("[audit]\nfile = '{}'\n", log.display()));
+    let ca = require_tls(&testbed);
+    let mut testbed = healthy(testbed).await;
+    let config = &testbed.cluster.nodes[0].config;
+    fs::write(config, fs::read_to_string(config).unwrap().replace("node_id", "# node_id")).unwrap();
+    restart(&mut testbed, 0).await;
+    let node = &testbed.cluster.nodes[0];
+    ca.install(node, "required", &[]).unwrap();
+    run_as_root(node, "user add anna --no-password");
+    audit::await_line(&log, &[("what", "add the user anna"), ("node", "node1")]).await;
 }

@@ -17,7 +17,7 @@ pub(super) enum Event {
     ReplicaDropped(GroupId),
     /// A new replica could not clone its initial state from its parent.
     CloneFailed(GroupId),
-    Partition(super::partitions::PartitionEvent),
+    Partition(crate::host::raft::partitions::PartitionEvent),
     /// The metadata was read at the given applied index.
     MetadataRead {
         metadata: Result<Option<Metadata>, String>,

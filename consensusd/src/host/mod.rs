@@ -3,27 +3,17 @@
 //! The loop never waits for the disk or for a peer. Such work runs in tasks, which report back through events. Each
 //! part of the loop's state is owned and modified by a single file in this folder.
 
-mod admin;
 mod announce;
 mod bft;
-mod clock_monitor;
 mod cluster;
-mod coordinator;
-mod disk_monitor;
 mod events;
-mod gateway;
 mod groups;
-mod leadership;
-mod metadata;
-mod partitions;
-mod peers;
-mod placement;
-mod reachability;
-mod recovery;
+mod health;
+mod main_loop;
+mod raft;
 mod rings;
+mod stored;
 mod tamperlock;
-#[cfg(test)]
-mod tests;
 mod timer;
 pub mod view;
 
@@ -40,25 +30,25 @@ use crate::rpc::peers::Peers;
 use crate::rt;
 use crate::storage::log_link::LogLink;
 use crate::tasks::Tasks;
-use admin::PendingRequest;
 use announce::Announcer;
 use bft::Bft;
-use clock_monitor::ClockMonitor;
 use cluster::Cluster;
-use coordinator::Coordinator;
-use disk_monitor::DiskMonitor;
+use cluster::reachability::Reachability;
 use events::Event;
 use groups::Groups;
-use leadership::Leadership;
+use health::clock_monitor::ClockMonitor;
+use health::disk_monitor::DiskMonitor;
 use mareedb_config::Config;
 use mareedb_ipc::world::{Failpoint, failpoint};
 use mareedb_ipc::{Gauge, RingError, Sender, StatusPageReader, StatusPageWriter};
-use metadata::MetadataSync;
-use reachability::Reachability;
-use recovery::Recovery;
+use raft::coordinator::Coordinator;
+use raft::coordinator::requests::PendingRequest;
+use raft::leadership::policy::Leadership;
+use raft::metadata::MetadataSync;
 use rings::Rings;
 use std::sync::Arc;
 use std::time::Instant;
+use stored::Recovery;
 use tamperlock::TamperLock;
 use timer::Timer;
 use tokio::sync::Notify;
@@ -90,7 +80,7 @@ pub struct Host {
     metadata: MetadataSync,
     reachability: Reachability,
     coordinator: Coordinator,
-    partitions: partitions::Partitions,
+    partitions: raft::partitions::Partitions,
     /// Pending membership requests.
     requests: Vec<PendingRequest>,
     leadership: Leadership,
@@ -149,7 +139,7 @@ impl Host {
             metadata: MetadataSync::default(),
             reachability: Reachability::default(),
             coordinator: Coordinator::default(),
-            partitions: partitions::Partitions::default(),
+            partitions: raft::partitions::Partitions::default(),
             requests: Vec::new(),
             leadership: Leadership::default(),
             disk: DiskMonitor::default(),

@@ -68,7 +68,7 @@ fn the_licence_is_only_displayed() {
     // Apart from the licence crate, the client and tests, only the metadata record, the request, the view and the
     // request handlers may mention the licence.
     let allowed = [
-        "consensusd/src/host/admin.rs",
+        "consensusd/src/host/raft/coordinator/requests.rs",
         "consensusd/src/host/bft/approvals.rs",
         "consensusd/src/host/bft/mod.rs",
         "consensusd/src/members/records/mod.rs",

@@ -4,7 +4,7 @@
 use crate::bft::{GROUP, Validator};
 use crate::bft_types::config::{Change, ClusterConfig, PublicKey, Settings};
 use crate::host::Host;
-use crate::host::admin::{PendingRequest, not_ready};
+use crate::host::raft::coordinator::requests::{PendingRequest, not_ready};
 use crate::members::requests::is_next_policy;
 use crate::members::{NodeInfo, incarnation_of};
 use mareedb_config::MESSAGE_EXTRA_BYTES;

@@ -49,7 +49,7 @@ fn responding_learners(status: &Status) -> impl Iterator<Item = (ReplicaId, Node
 
 impl Host {
     /// Returns the partition settings in this node's configuration.
-    pub(super) fn own_partition_settings(&self) -> PartitionSettings {
+    pub(crate) fn own_partition_settings(&self) -> PartitionSettings {
         let cluster = &self.config.cluster;
         PartitionSettings {
             spread: (cluster.placement == Placement::Spread).then_some(cluster.replication_factor),

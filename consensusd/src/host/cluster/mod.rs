@@ -1,10 +1,12 @@
 //! This node's cluster state: bootstrap until the cluster is formed, and its membership afterwards.
 
-use super::Host;
-use super::events::Event;
+pub(super) mod reachability;
+
 use crate::bootstrap::{
     Action, Bootstrap, MEMBERS, Message, RECOVERED_WITHOUT, REMOVED, modes_differ, record_damaged, removed,
 };
+use crate::host::Host;
+use crate::host::events::Event;
 use crate::members::{InitialCluster, Member, Metadata};
 use crate::rpc::frame::Frame;
 use crate::rpc::peers::Peers;

@@ -1,7 +1,7 @@
 //! Transfers leadership on request, to co-locate it with the meta group's leader, and away from an unfit node.
 
-use super::Host;
-use super::timer::Timer;
+use crate::host::Host;
+use crate::host::timer::Timer;
 use crate::messages::raft::VoteRequest;
 use crate::replica::{Candidacy, Replica};
 use crate::rt;
@@ -28,7 +28,7 @@ const TRANSFER_RETRY_MS: u64 = 500;
 
 /// The reason for a leadership transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TransferReason {
+pub(in crate::host) enum TransferReason {
     /// An operator requested the transfer. Either one node takes over all groups, or nothing is transferred.
     Requested,
     /// This node should not lead. Every group that has a candidate is transferred.
@@ -39,14 +39,14 @@ pub(super) enum TransferReason {
 
 /// What an operator wants moved away from this node. These are the values of [`Gauge::Draining`].
 #[derive(Clone, Copy)]
-pub(super) enum Drain {
+pub(in crate::host) enum Drain {
     Nothing = 0,
     Leaders = 1,
     Replicas = 2,
 }
 
 #[derive(Default)]
-pub(super) struct Leadership {
+pub(in crate::host) struct Leadership {
     is_leaving: bool,
     /// The last warning that there is no candidate.
     warning: String,
@@ -124,7 +124,7 @@ async fn abort_stalled_transfer(replica: &Replica, to: ReplicaId, term: u64) {
 
 impl Host {
     /// Whether this node's replicas may campaign now.
-    pub(super) fn candidacy(&self) -> Candidacy {
+    pub(in crate::host) fn candidacy(&self) -> Candidacy {
         if self.leadership.is_leaving || self.disk.is_stalled() {
             Candidacy::No
         } else if self.clocks.blocks_campaigns() || self.quarantine_blocks_campaigns() {
@@ -144,24 +144,24 @@ impl Host {
     }
 
     /// Whether this node leads only as a last resort, because it is drained or being removed.
-    pub(super) fn avoids_leadership(&self) -> bool {
+    pub(in crate::host) fn avoids_leadership(&self) -> bool {
         self.is_draining() || self.is_being_removed()
     }
 
     /// Whether an operator has drained this node. The flag is on the status page, so it survives a restart of this
     /// process but not of the supervisor.
-    pub(super) fn is_draining(&self) -> bool {
+    pub(in crate::host) fn is_draining(&self) -> bool {
         self.status_page.reader().get(Gauge::Draining) != Drain::Nothing as u64
     }
 
     /// Whether this node's drain includes its replicas.
-    pub(super) fn is_evacuating(&self) -> bool {
+    pub(in crate::host) fn is_evacuating(&self) -> bool {
         self.status_page.reader().get(Gauge::Draining) == Drain::Replicas as u64
     }
 
     /// Drains or undrains this node. A drained node transfers and avoids all leadership until it is undrained or
     /// restarted.
-    pub(super) fn drain(&mut self, drain: Drain) {
+    pub(in crate::host) fn drain(&mut self, drain: Drain) {
         self.status_page.set(Gauge::Draining, drain as u64);
         self.clocks.check_now();
         self.announcer.ping_now();
@@ -169,7 +169,7 @@ impl Host {
     }
 
     /// Passes [`Host::candidacy`] on to the replicas.
-    pub(super) fn update_candidacy(&self) {
+    pub(in crate::host) fn update_candidacy(&self) {
         for replica in self.groups.all() {
             replica.set_candidacy(self.candidacy());
         }
@@ -177,7 +177,7 @@ impl Host {
 
     /// Whether this node could accept leadership immediately, which requires running replicas that can persist a vote.
     /// The clock status is reported separately.
-    pub(super) fn accepts_leadership(&self) -> bool {
+    pub(in crate::host) fn accepts_leadership(&self) -> bool {
         let is_starting = self.cluster.formed().is_some() && !self.groups.are_complete();
         self.candidacy() != Candidacy::No
             && !self.avoids_leadership()
@@ -191,7 +191,7 @@ impl Host {
     ///
     /// # Errors
     /// Returns an error if this node leads no group, or if no node can take over all of them.
-    pub(super) fn transfer_leadership(&self, to: Option<NodeId>) -> Result<String, ConsensusError> {
+    pub(in crate::host) fn transfer_leadership(&self, to: Option<NodeId>) -> Result<String, ConsensusError> {
         self.transfer(to, TransferReason::Requested)
     }
 
@@ -208,7 +208,13 @@ impl Host {
 
     /// Whether a follower with match index `matched` has nearly all of the log of a group that this node leads. A
     /// transfer succeeds only once the target has the whole log, and a failed transfer blocks the leader.
-    pub(super) fn is_caught_up(&self, group: GroupId, matched: Option<u64>, last: Option<u64>, now: u64) -> bool {
+    pub(in crate::host) fn is_caught_up(
+        &self,
+        group: GroupId,
+        matched: Option<u64>,
+        last: Option<u64>,
+        now: u64,
+    ) -> bool {
         let lag = self.groups.ages().known_lag(group, matched, now);
         let few = matched.map(|index| index + CANDIDATE_LAG_ENTRIES_MAX) >= last;
         let new = lag.is_some_and(|lag| lag < CANDIDATE_LAG_MS_MAX);
@@ -301,7 +307,7 @@ impl Host {
     }
 
     /// Starts transferring one group to `node` if that node is eligible. Returns whether the transfer started.
-    pub(super) fn transfer_group_to(&self, replica: &Replica, node: NodeId, now: u64) -> bool {
+    pub(in crate::host) fn transfer_group_to(&self, replica: &Replica, node: NodeId, now: u64) -> bool {
         let candidates = self.candidates(replica, Some(node), TransferReason::Unfit, now);
         let Some(candidate) = candidates.get(&node).filter(|candidate| candidate.has_correct_clock) else {
             return false;
@@ -319,7 +325,7 @@ impl Host {
     /// Moves the groups without a partition record to a single leader, because only such a node can change the
     /// membership. Acts once no leader has changed for [`FOLLOW_AFTER`] election timeouts. The data group moves to the
     /// meta group's leader. If that node cannot take it over, the meta group moves to the data group's leader.
-    pub(super) fn follow_meta(&mut self, now: u64) {
+    pub(in crate::host) fn follow_meta(&mut self, now: u64) {
         let leaders: Vec<(GroupId, Option<NodeId>, u64)> = self
             .groups
             .common()
@@ -382,7 +388,7 @@ impl Host {
 
     /// Retries transferring the groups that this node still leads although it should not, for example because it is
     /// stopping, its disk is stalled or a replica is quarantined.
-    pub(super) fn retry_transfer(&mut self, now: u64) {
+    pub(in crate::host) fn retry_transfer(&mut self, now: u64) {
         if self.leadership.is_leaving {
             // While load balancers have yet to notice the shutdown, the node may have been re-elected or found no
             // candidate.
@@ -401,7 +407,7 @@ impl Host {
 
     /// Attempts a transfer every [`TRANSFER_RETRY_MS`], because there may be no candidate yet or the message may be
     /// lost.
-    pub(super) fn transfer_if_leading(&mut self, cause: &str, reason: TransferReason, now: u64) {
+    pub(in crate::host) fn transfer_if_leading(&mut self, cause: &str, reason: TransferReason, now: u64) {
         if self.leadership.transfer_retry.is_due(now) && self.leads() {
             self.leadership.transfer_retry.start(now, TRANSFER_RETRY_MS);
             self.try_transfer(cause, reason);
@@ -438,7 +444,7 @@ impl Host {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::tests::host;
+    use crate::host::main_loop::tests::host;
     use mareedb_ipc::testing::NodeInProcess;
 
     fn candidates(of: &[(u64, bool, bool, u64)]) -> Candidates {

@@ -1,9 +1,9 @@
 //! Handles operators' membership requests. A request is pending until it is rejected or its change is written to the
 //! metadata. From then on it is a job, which the current coordinator executes.
 
-use super::Host;
-use super::announce::PING_MS;
 use crate::gateway_replies::Call;
+use crate::host::Host;
+use crate::host::announce::PING_MS;
 use crate::members::plan::{next_level, nodes_without_saved_level};
 use crate::members::requests::{self, Add, NewNode};
 use crate::members::{Metadata, NodeState, Observation, Observations, voters};
@@ -22,18 +22,18 @@ use mareedb_ipc::wire::stable::partition::PartitionAction;
 const PENDING_MAX: usize = 64;
 
 /// A request that has no reply yet.
-pub(super) struct PendingRequest {
-    pub(super) call: Call,
-    pub(super) request: MembersRequest,
-    pub(super) since: u64,
-    pub(super) deadline: u64,
+pub(in crate::host) struct PendingRequest {
+    pub(in crate::host) call: Call,
+    pub(in crate::host) request: MembersRequest,
+    pub(in crate::host) since: u64,
+    pub(in crate::host) deadline: u64,
     /// Whether the change has been written to the metadata.
     is_written: bool,
     /// Whether the request has been logged, so that a retry does not log it again.
     is_logged: bool,
 }
 
-pub(super) fn not_ready(reason: &str) -> MembersError {
+pub(in crate::host) fn not_ready(reason: &str) -> MembersError {
     MembersError::new(MembersErrorKind::NotReady, reason, "Try again in a moment.")
 }
 
@@ -68,7 +68,7 @@ enum Evaluation {
 }
 
 impl Host {
-    pub(super) fn members_requested(&mut self, call: Call, request: MembersRequest) {
+    pub(in crate::host) fn members_requested(&mut self, call: Call, request: MembersRequest) {
         let now = self.now();
         if let MembersAction::Partition(PartitionAction::Recover { group, lost }) = &request.action
             && group.is_meta()
@@ -92,7 +92,7 @@ impl Host {
     }
 
     /// Rejects pending requests because this node is not the coordinator, or not yet.
-    pub(super) fn reject_requests(&mut self, now: u64) {
+    pub(in crate::host) fn reject_requests(&mut self, now: u64) {
         if self.requests.is_empty() {
             return;
         }
@@ -112,7 +112,7 @@ impl Host {
     }
 
     /// Evaluates the pending requests in order. Returns `true` if one of them changes the metadata.
-    pub(super) fn serve_requests(&mut self, metadata: &Metadata, observed: &Observations, now: u64) -> bool {
+    pub(in crate::host) fn serve_requests(&mut self, metadata: &Metadata, observed: &Observations, now: u64) -> bool {
         let mut changes = None;
         let requests = std::mem::take(&mut self.requests);
         let mut remaining = Vec::new();
@@ -163,7 +163,7 @@ impl Host {
     }
 
     /// Dials the nodes that pending requests ask to add.
-    pub(super) fn dial_new_nodes(&mut self) {
+    pub(in crate::host) fn dial_new_nodes(&mut self) {
         let wanted = self.requests.iter();
         let wanted = wanted.filter_map(|pending| match &pending.request.action {
             MembersAction::Add { addr, .. } => Some(addr.clone()),
@@ -174,7 +174,7 @@ impl Host {
     }
 
     /// Records that a request's change has been written to the metadata.
-    pub(super) fn request_written(&mut self, call: Call) {
+    pub(in crate::host) fn request_written(&mut self, call: Call) {
         for pending in &mut self.requests {
             pending.is_written |= pending.call == call;
         }
@@ -261,7 +261,7 @@ impl Host {
 
     /// Returns the node at `addr` once it has responded and has reported its state since `request` arrived. An earlier
     /// report may be from another node. A node that cannot be added sends no report, and is rejected by its identity.
-    pub(super) fn new_node(
+    pub(in crate::host) fn new_node(
         &self,
         addr: &str,
         metadata: &Metadata,
@@ -340,7 +340,7 @@ impl Host {
     }
 
     /// Sends hellos to the nodes that are being added, because they may not know any member's address.
-    pub(super) fn send_hello_to_new_nodes(&self) {
+    pub(in crate::host) fn send_hello_to_new_nodes(&self) {
         let Some(bootstrap) = self.cluster.bootstrap() else {
             return;
         };

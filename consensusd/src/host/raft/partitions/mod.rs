@@ -1,7 +1,6 @@
 //! Drives [`crate::partitions`]: each node's work on the partitions that it hosts or leads, and the coordinator's work
 //! on all of them.
 
-mod coordinator;
 mod elections;
 mod etcd;
 mod heartbeats;
@@ -11,9 +10,9 @@ mod reports;
 mod sleep;
 mod survivors;
 
-use super::Host;
-use super::events::Event;
-use super::timer::Timer;
+use crate::host::Host;
+use crate::host::events::Event;
+use crate::host::timer::Timer;
 use crate::partitions::leaders::Leaders;
 use bytes::Bytes;
 use mareedb_ipc::wire::partition::PartitionState;
@@ -32,7 +31,7 @@ const IDLE_CHECK_MS_MAX: u64 = 1_000;
 const SPLITTING_CHECK_MS: u64 = 2;
 
 /// The result of a partition task.
-pub(super) enum PartitionEvent {
+pub(in crate::host) enum PartitionEvent {
     /// The partition states, or `None` if storaged did not return them.
     States(Option<Vec<PartitionState>>),
     /// A leader's task has finished.
@@ -45,21 +44,21 @@ pub(super) enum PartitionEvent {
 }
 
 #[derive(Default)]
-pub(super) struct Partitions {
+pub(in crate::host) struct Partitions {
     /// The partition states that storaged last reported.
     states: BTreeMap<GroupId, PartitionState>,
     is_reading: bool,
     read: Timer,
     check: Timer,
     tick: Timer,
-    leaders: Leaders,
+    pub(super) leaders: Leaders,
     report: Timer,
     pending_changes: reports::PendingChanges,
     leader_tasks: leader::LeaderTasks,
     idle: sleep::Idle,
     heartbeats: heartbeats::Heartbeats,
     elections: elections::Elections,
-    coordinator: coordinator::Coordinator,
+    pub(super) coordinator: super::coordinator::partitions::Coordinator,
     /// The recovery of the meta group that an operator has requested from this node.
     meta_takeover: Option<crate::replica::start::Takeover>,
     /// Whether the survivor of a recovery has logged that it is missing a partition.
@@ -67,38 +66,38 @@ pub(super) struct Partitions {
 }
 
 impl Partitions {
-    pub(super) fn state(&self, group: GroupId) -> Option<&PartitionState> {
+    pub(in crate::host) fn state(&self, group: GroupId) -> Option<&PartitionState> {
         self.states.get(&group)
     }
 
-    pub(super) fn leaders(&self) -> &Leaders {
+    pub(in crate::host) fn leaders(&self) -> &Leaders {
         &self.leaders
     }
 
-    pub(super) fn read_now(&mut self) {
+    pub(in crate::host) fn read_now(&mut self) {
         self.read.expire();
     }
 
-    pub(super) fn check_now(&mut self) {
+    pub(in crate::host) fn check_now(&mut self) {
         self.check.expire();
     }
 }
 
 impl Host {
     /// Returns how long to defer work on all partitions after a change, so that one pass covers many changes.
-    pub(super) fn batch_ms(&self) -> u64 {
+    pub(in crate::host) fn batch_ms(&self) -> u64 {
         let metadata = self.cluster.metadata();
         metadata.map_or(0, |metadata| metadata.partitions.len() as u64 / 10)
     }
 
     /// Returns the interval of work on all partitions while there is nothing to do. It exceeds `usual_ms` if there are
     /// many partitions. Any change ends the wait early.
-    pub(super) fn idle_interval_ms(&self, usual_ms: u64) -> u64 {
+    pub(in crate::host) fn idle_interval_ms(&self, usual_ms: u64) -> u64 {
         (30 * self.batch_ms()).min(IDLE_CHECK_MS_MAX).max(usual_ms)
     }
 
     /// Runs the periodic work for this node's partitions.
-    pub(super) fn tick_partitions(&mut self, now: u64) {
+    pub(in crate::host) fn tick_partitions(&mut self, now: u64) {
         // MEM-6: below this format level, a member may not understand the report frame.
         let metadata = self.cluster.metadata();
         let has_level = metadata.is_some_and(|metadata| metadata.cluster.level >= PARTITION_LEVEL)
@@ -142,7 +141,7 @@ impl Host {
         self.report_if_due(now);
     }
 
-    pub(super) fn partition_event(&mut self, event: PartitionEvent) {
+    pub(in crate::host) fn partition_event(&mut self, event: PartitionEvent) {
         match event {
             PartitionEvent::States(states) => {
                 self.partitions.is_reading = false;

@@ -1,7 +1,7 @@
 //! Main loop tests, which hold the opposite ends of its rings.
 
-use super::*;
 use crate::bootstrap::{IDENTITY, Identity};
+use crate::host::*;
 use crate::testing::{self, END};
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::stable::log::NodeRecord;
@@ -14,7 +14,7 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Creates the host for a node with the given name.
-pub(super) fn host(node: &NodeInProcess, name: &str) -> Host {
+pub(in crate::host) fn host(node: &NodeInProcess, name: &str) -> Host {
     let mut inheritance = node.attach(Role::Consensus);
     let channels = Channels::take(&mut inheritance);
     Host::new(

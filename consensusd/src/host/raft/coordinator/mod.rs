@@ -1,11 +1,14 @@
 //! The coordinator, which runs on the meta group's leader. It reconciles the metadata and the group memberships one
 //! step at a time (see [`crate::members`]).
 
-use super::Host;
-use super::events::Event;
-use super::leadership::TransferReason;
-use super::timer::Timer;
+pub(crate) mod partitions;
+pub(crate) mod requests;
+
 use crate::bootstrap::Bootstrap;
+use crate::host::Host;
+use crate::host::events::Event;
+use crate::host::raft::leadership::policy::TransferReason;
+use crate::host::timer::Timer;
 use crate::members::steps::{Group, Step};
 use crate::members::{InitialCluster, Metadata, NodeState, Observation, Observations, plan, voters};
 use crate::messages::node_report::{NodePlacement, NodeReport};
@@ -27,7 +30,7 @@ const CHECK_MS: u64 = 100;
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(super) struct Coordinator {
+pub(in crate::host) struct Coordinator {
     check: Timer,
     /// When each node was last online, or else when this node became the coordinator.
     last_online_at: BTreeMap<NodeId, u64>,
@@ -44,11 +47,11 @@ pub(super) struct Coordinator {
 }
 
 impl Coordinator {
-    pub(super) fn is_changing(&self) -> bool {
+    pub(in crate::host) fn is_changing(&self) -> bool {
         !self.changing.is_empty()
     }
 
-    pub(super) fn waits_for(&self) -> &str {
+    pub(in crate::host) fn waits_for(&self) -> &str {
         &self.waits_for
     }
 }
@@ -62,7 +65,7 @@ fn is_committed(status: &Status) -> bool {
 
 impl Host {
     /// Whether this node leads all groups without a partition record and has up-to-date metadata.
-    pub(super) fn is_coordinator(&self) -> bool {
+    pub(in crate::host) fn is_coordinator(&self) -> bool {
         let mut groups = self.groups.common();
         let bootstrap = self.cluster.bootstrap();
         // During a recovery, the next start would make this node the only member again.
@@ -84,7 +87,7 @@ impl Host {
     }
 
     /// Builds this node's report for its peers. Returns `None` if its key is not durable yet.
-    pub(super) fn report(&self) -> Option<NodeReport> {
+    pub(in crate::host) fn report(&self) -> Option<NodeReport> {
         let bootstrap = self.cluster.bootstrap()?;
         let (public_key, first_level) = bootstrap.key()?;
         let metadata = self.cluster.metadata();
@@ -149,7 +152,7 @@ impl Host {
     }
 
     /// Returns the currently observed state of all nodes.
-    pub(super) fn observe_all(&mut self, metadata: &Metadata, now: u64) -> Observations {
+    pub(in crate::host) fn observe_all(&mut self, metadata: &Metadata, now: u64) -> Observations {
         let ids: Vec<NodeId> = metadata.current_nodes().map(|(id, _)| *id).collect();
         let mut all = Observations::new();
         for id in ids {
@@ -182,7 +185,7 @@ impl Host {
     }
 
     /// Returns the nodes that vote in all groups without a partition record.
-    pub(super) fn voters(&self) -> BTreeSet<NodeId> {
+    pub(in crate::host) fn voters(&self) -> BTreeSet<NodeId> {
         let voters = |replica: &Replica| -> BTreeSet<NodeId> {
             let members = replica.raft().members();
             let voters = members.voters();
@@ -194,7 +197,7 @@ impl Host {
     }
 
     /// Performs the next reconciliation step if this node is the coordinator.
-    pub(super) fn coordinate(&mut self, now: u64) {
+    pub(in crate::host) fn coordinate(&mut self, now: u64) {
         if !self.coordinator.check.fires(now, CHECK_MS) {
             return;
         }
@@ -281,14 +284,19 @@ impl Host {
         }
     }
 
-    pub(super) fn level_raised(&mut self, group: GroupId, is_raised: bool) {
+    pub(in crate::host) fn level_raised(&mut self, group: GroupId, is_raised: bool) {
         if !is_raised {
             self.coordinator.levels.remove(&group);
         }
     }
 
     /// Returns the desired voters. Until all nodes run release 0.2, only permanently lost nodes lose their votes.
-    pub(super) fn desired_voters(&self, metadata: &Metadata, observed: &Observations, me: NodeId) -> BTreeSet<NodeId> {
+    pub(in crate::host) fn desired_voters(
+        &self,
+        metadata: &Metadata,
+        observed: &Observations,
+        me: NodeId,
+    ) -> BTreeSet<NodeId> {
         let meta = self.groups.get(META_GROUP).map(|meta| meta.raft().members());
         let meta = meta.map(|members| members.to_membership()).unwrap_or_default();
         let last = meta.voters.last().into_iter().flatten();
@@ -399,17 +407,17 @@ impl Host {
     }
 
     /// Schedules a reconciliation immediately.
-    pub(super) fn reconcile_now(&mut self) {
+    pub(in crate::host) fn reconcile_now(&mut self) {
         self.coordinator.check.expire();
     }
 
     /// Schedules a reconciliation within `after_ms`.
-    pub(super) fn reconcile_within(&mut self, now: u64, after_ms: u64) {
+    pub(in crate::host) fn reconcile_within(&mut self, now: u64, after_ms: u64) {
         self.coordinator.check.within(now, after_ms);
     }
 
     /// Returns the number of snapshot bytes sent to a node.
-    pub(super) fn sent_bytes(&self, node: NodeId) -> u64 {
+    pub(in crate::host) fn sent_bytes(&self, node: NodeId) -> u64 {
         let data =
             self.groups.common().filter(|it| it.raft().is_leader()).filter(|replica| replica.group() != META_GROUP);
         let sent = data.map(|replica| {
@@ -419,7 +427,7 @@ impl Host {
         sent.sum()
     }
 
-    pub(super) fn members_changed(&mut self, group: GroupId, has_changed: bool) {
+    pub(in crate::host) fn members_changed(&mut self, group: GroupId, has_changed: bool) {
         self.coordinator.changing.remove(&group);
         if has_changed {
             self.reconcile_now();
@@ -427,7 +435,7 @@ impl Host {
     }
 
     /// Whether this node is being removed and should leave leadership to the other voters.
-    pub(super) fn is_being_removed(&self) -> bool {
+    pub(in crate::host) fn is_being_removed(&self) -> bool {
         let me = self.cluster.my_id();
         let record = me.and_then(|me| self.cluster.metadata()?.nodes.get(&me));
         let is_needed = |replica: &Replica| {
@@ -440,7 +448,7 @@ impl Host {
 
 /// Confirms with a majority that the metadata read at index `read_at` is still current (MEM-8). Another node may now
 /// lead the meta group and have written newer metadata.
-pub(super) async fn confirm_metadata(meta: &Replica, read_at: Option<u64>) -> Result<(), String> {
+pub(in crate::host) async fn confirm_metadata(meta: &Replica, read_at: Option<u64>) -> Result<(), String> {
     if !failpoint(Failpoint::RowsOutdated)
         && Some(meta.confirmed_index().await.map_err(|error| error.to_string())?) > read_at
     {

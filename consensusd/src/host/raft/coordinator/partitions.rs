@@ -1,9 +1,9 @@
 //! The coordinator's work on partitions: it updates their records and sends each membership change to their leaders.
 
-use super::PartitionEvent;
 use crate::host::Host;
-use crate::host::coordinator::confirm_metadata;
 use crate::host::events::Event;
+use crate::host::raft::coordinator::confirm_metadata;
+use crate::host::raft::partitions::PartitionEvent;
 use crate::members::requests::precondition_failed;
 use crate::members::{Metadata, NodeState, Observations, PartitionRecord, Role};
 use crate::messages::partition_report::PartitionReport;
@@ -33,7 +33,7 @@ const RETRY_MS: u64 = 500;
 const SPLITS_MAX: usize = 2;
 
 #[derive(Default)]
-pub(super) struct Coordinator {
+pub(in crate::host) struct Coordinator {
     /// Partitions whose leader has not responded yet.
     in_flight: BTreeSet<GroupId>,
     /// The membership that each partition was last asked to change, and the time of the request.
@@ -285,7 +285,7 @@ impl Host {
         Some(())
     }
 
-    pub(super) fn leader_responded(&mut self, group: GroupId, confirmed: Option<(LogPosition, u64)>) {
+    pub(in crate::host) fn leader_responded(&mut self, group: GroupId, confirmed: Option<(LogPosition, u64)>) {
         let coordinator = &mut self.partitions.coordinator;
         coordinator.in_flight.remove(&group);
         if let Some(confirmed) = confirmed {

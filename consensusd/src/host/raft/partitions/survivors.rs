@@ -63,7 +63,7 @@ impl Host {
         self.groups.all().filter(is_at_risk).map(survivor).collect()
     }
 
-    pub(super) fn online_survivors(&self, now: u64) -> Online<'_> {
+    pub(crate) fn online_survivors(&self, now: u64) -> Online<'_> {
         let nodes = self.cluster.members().iter().map(|member| member.id).filter(|id| self.is_node_online(*id, now));
         nodes.map(|node| (node, self.partitions.leaders.survivors(node, now, OFFLINE_MS))).collect()
     }

@@ -1,7 +1,7 @@
 //! Monitors this node's disk through storaged's status page (LIVE-3).
 
-use super::Host;
-use super::timer::Timer;
+use crate::host::Host;
+use crate::host::timer::Timer;
 use mareedb_ipc::{Gauge, StatusPageReader};
 
 const CHECK_MS: u64 = 20;
@@ -12,7 +12,7 @@ const STORAGE_DOWN_MS: u64 = 1_500;
 /// A longer gap between two checks means that this process was paused and could not observe storaged.
 const CHECK_GAP_MAX_MS: u64 = 500;
 
-pub(super) struct DiskMonitor {
+pub(in crate::host) struct DiskMonitor {
     is_stalled: bool,
     stalled_at: Option<u64>,
     is_storage_available: bool,
@@ -38,12 +38,12 @@ impl Default for DiskMonitor {
 }
 
 impl DiskMonitor {
-    pub(super) fn is_stalled(&self) -> bool {
+    pub(in crate::host) fn is_stalled(&self) -> bool {
         self.is_stalled
     }
 
     /// Whether a vote could be saved immediately.
-    pub(super) fn is_storage_available(&self) -> bool {
+    pub(in crate::host) fn is_storage_available(&self) -> bool {
         self.is_storage_available
     }
 
@@ -79,7 +79,7 @@ impl DiskMonitor {
 impl Host {
     /// Checks the disk. A leader whose disk is stalled transfers leadership and does not campaign until the stall is
     /// over.
-    pub(super) fn monitor_disk(&mut self, now: u64) {
+    pub(in crate::host) fn monitor_disk(&mut self, now: u64) {
         if !self.disk.check.fires(now, CHECK_MS) {
             return;
         }
@@ -103,7 +103,7 @@ impl Host {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::tests::host;
+    use crate::host::main_loop::tests::host;
     use mareedb_ipc::Role;
     use mareedb_ipc::testing::NodeInProcess;
 

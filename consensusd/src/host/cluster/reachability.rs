@@ -8,7 +8,7 @@
 //! `cluster.peers` and the discovered addresses. Trusting an address supplied by the sender would let a copy of a
 //! member's disk vote in that member's place.
 
-use super::Host;
+use crate::host::Host;
 use crate::replica::Replica;
 use crate::rpc::peers::PEERS_MAX;
 use mareedb_config::TlsMode;
@@ -31,7 +31,7 @@ const CALLER_MS: u64 = 60_000;
 const CALLERS_MAX: usize = PEERS_MAX / 4;
 
 #[derive(Default)]
-pub(super) struct Reachability {
+pub(in crate::host) struct Reachability {
     /// When a known member was last seen leading.
     led_at: u64,
     /// When each member stopped responding at its recorded address.
@@ -45,11 +45,11 @@ pub(super) struct Reachability {
 }
 
 impl Reachability {
-    pub(super) fn discovered(&self) -> (&[String], &[String]) {
+    pub(in crate::host) fn discovered(&self) -> (&[String], &[String]) {
         (&self.discovered.0, &self.discovered.1)
     }
 
-    pub(super) fn set_discovered(&mut self, discovered: Vec<String>, foreign: Vec<String>) {
+    pub(in crate::host) fn set_discovered(&mut self, discovered: Vec<String>, foreign: Vec<String>) {
         self.discovered = (discovered, foreign);
     }
 
@@ -66,13 +66,13 @@ impl Host {
     }
 
     /// Resolves all member addresses again, because the metadata may have newer ones.
-    pub(super) fn forget_addresses(&mut self) {
+    pub(in crate::host) fn forget_addresses(&mut self) {
         self.rpc.addresses().set(BTreeMap::new());
         self.find_members(self.now());
     }
 
     /// Determines the address at which each member responds.
-    pub(super) fn find_members(&mut self, now: u64) {
+    pub(in crate::host) fn find_members(&mut self, now: u64) {
         let known_addrs: Vec<String> = self.known_addrs().cloned().collect();
         let reachability = &mut self.reachability;
         reachability.callers.retain(|_, at| now.saturating_sub(*at) < CALLER_MS);
@@ -106,12 +106,12 @@ impl Host {
     }
 
     /// Sets the additional addresses to dial.
-    pub(super) fn set_extra_targets(&mut self, extra_targets: &[String]) {
+    pub(in crate::host) fn set_extra_targets(&mut self, extra_targets: &[String]) {
         self.reachability.extra_targets = extra_targets.iter().cloned().collect();
     }
 
     /// The addresses of the other members or, before the cluster is formed, of all nodes that bootstrap knows.
-    pub(super) fn member_addrs(&self) -> BTreeSet<String> {
+    pub(in crate::host) fn member_addrs(&self) -> BTreeSet<String> {
         if self.cluster.formed().is_none() {
             return self.cluster.bootstrap_targets();
         }
@@ -126,7 +126,7 @@ impl Host {
     }
 
     /// The addresses to keep connections with, and the member that is expected at each.
-    pub(super) fn targets(&self, now: u64) -> BTreeMap<String, Option<NodeId>> {
+    pub(in crate::host) fn targets(&self, now: u64) -> BTreeMap<String, Option<NodeId>> {
         let unexpected = |addr: &String| (addr.clone(), None);
         let Some(formed) = self.cluster.formed() else {
             let targets = self.cluster.bootstrap_targets();
@@ -161,7 +161,7 @@ impl Host {
 
     /// Whether a rejection from `addr` indicates a problem with this node. An unrelated cluster may run at a discovered
     /// address, at this node's former address, or at the address of a node that is being added.
-    pub(super) fn expects_member_at(&self, addr: &str) -> bool {
+    pub(in crate::host) fn expects_member_at(&self, addr: &str) -> bool {
         let is_discovered = self.reachability.discovered.0.iter().any(|discovered| discovered == addr);
         if self.cluster.formed().is_none() {
             return !is_discovered;
@@ -172,7 +172,7 @@ impl Host {
 
     /// Returns the address at which this node reaches the member that sent a frame, or `None` if the sender is not a
     /// verified member (MEM-1).
-    pub(super) fn sender_addr(&self, from: &PeerHello) -> Option<String> {
+    pub(in crate::host) fn sender_addr(&self, from: &PeerHello) -> Option<String> {
         let sender = &from.identity;
         if !self.cluster.is_member(sender) {
             return None;
@@ -191,14 +191,14 @@ impl Host {
     }
 
     /// Records the current time if a known member leads the meta group.
-    pub(super) fn record_leader(&mut self, view: &ClusterView, now: u64) {
+    pub(in crate::host) fn record_leader(&mut self, view: &ClusterView, now: u64) {
         let leader = view.group(META_GROUP).and_then(|meta| meta.leader);
         if leader.is_some_and(|leader| view.member(leader).is_some()) {
             self.reachability.led_at = now;
         }
     }
 
-    pub(super) fn requires_tls(&self) -> bool {
+    pub(in crate::host) fn requires_tls(&self) -> bool {
         self.config.tls.mode == TlsMode::Required
     }
 
@@ -230,7 +230,7 @@ impl Host {
     }
 
     /// Returns the name and address of each node without a cluster that has made contact recently.
-    pub(super) fn waiting_nodes(&self) -> Vec<(String, String)> {
+    pub(in crate::host) fn waiting_nodes(&self) -> Vec<(String, String)> {
         if self.cluster.formed().is_none() {
             return Vec::new();
         }
@@ -248,7 +248,7 @@ impl Host {
     }
 
     /// Whether this node's address differs from the recorded one and no leader reaches it (MEM-1).
-    pub(super) fn has_moved(&self) -> bool {
+    pub(in crate::host) fn has_moved(&self) -> bool {
         let me = self.cluster.my_id();
         let mut members = self.cluster.members().iter();
         let local = members.find(|member| Some(member.id) == me);
@@ -261,7 +261,7 @@ impl Host {
     }
 
     /// Returns the name and address of each member that has moved to an address where it is not searched for (MEM-1).
-    pub(super) fn moved_members(&self, now: u64) -> Vec<(String, String)> {
+    pub(in crate::host) fn moved_members(&self, now: u64) -> Vec<(String, String)> {
         let own = self.cluster.identity();
         let has_moved = self.has_moved();
         let is_lost = |node: &&NodeIdentity| {
@@ -276,7 +276,7 @@ impl Host {
     }
 
     /// Records an unverified sender, which is then dialled back so that it can learn why its frames are ignored.
-    pub(super) fn record_caller(&mut self, sender: &NodeIdentity, now: u64) {
+    pub(in crate::host) fn record_caller(&mut self, sender: &NodeIdentity, now: u64) {
         let callers = &mut self.reachability.callers;
         if callers.len() < CALLERS_MAX || callers.contains_key(&sender.addr) {
             callers.insert(sender.addr.clone(), now);
@@ -288,7 +288,7 @@ impl Host {
 mod tests {
     use super::*;
     use crate::bootstrap::{IDENTITY, Identity};
-    use crate::host::tests::host;
+    use crate::host::main_loop::tests::host;
     use crate::members::{Metadata, NodeState};
     use crate::testing::{formed, hello};
     use mareedb_ipc::testing::NodeInProcess;

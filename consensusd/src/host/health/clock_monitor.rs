@@ -1,8 +1,8 @@
 //! Monitors this node's wall clock. A node whose clock is ahead does not lead (ADR 20).
 
-use super::Host;
-use super::leadership::TransferReason;
-use super::timer::Timer;
+use crate::host::Host;
+use crate::host::raft::leadership::policy::TransferReason;
+use crate::host::timer::Timer;
 use crate::replica::Replica;
 use crate::rpc::clock_offsets::{ClockEcho, ClockState, Offsets};
 use crate::rpc::frame::Frame;
@@ -19,7 +19,7 @@ const LEADERLESS_MS: u64 = 2_000;
 const SETTLE_MS: u64 = 3_000;
 
 #[derive(Default)]
-pub(super) struct ClockMonitor {
+pub(in crate::host) struct ClockMonitor {
     offsets: Offsets,
     round_trips: RoundTrips,
     /// How far this node's clock is ahead of a majority, if the offset exceeds the limit.
@@ -35,27 +35,27 @@ pub(super) struct ClockMonitor {
 
 impl ClockMonitor {
     /// Creates a monitor with the offset from the previous run, which holds until a majority of clocks disproves it.
-    pub(super) fn restored(ahead_ms: Option<u64>) -> ClockMonitor {
+    pub(in crate::host) fn restored(ahead_ms: Option<u64>) -> ClockMonitor {
         ClockMonitor { ahead_ms, ..ClockMonitor::default() }
     }
 
-    pub(super) fn is_ahead(&self) -> bool {
+    pub(in crate::host) fn is_ahead(&self) -> bool {
         self.ahead_ms.is_some()
     }
 
-    pub(super) fn check_now(&mut self) {
+    pub(in crate::host) fn check_now(&mut self) {
         self.check.expire();
     }
 
-    pub(super) fn blocks_campaigns(&self) -> bool {
+    pub(in crate::host) fn blocks_campaigns(&self) -> bool {
         self.blocks_campaigns
     }
 
-    pub(super) fn round_trips(&self) -> &RoundTrips {
+    pub(in crate::host) fn round_trips(&self) -> &RoundTrips {
         &self.round_trips
     }
 
-    pub(super) fn received(&mut self, addr: &str, wall_ms: u64, echo: Option<ClockEcho>, now: u64) {
+    pub(in crate::host) fn received(&mut self, addr: &str, wall_ms: u64, echo: Option<ClockEcho>, now: u64) {
         self.offsets.received(addr, wall_ms, echo, now);
         if let Some(echo) = echo {
             self.round_trips.echoed(addr, echo, now);
@@ -67,7 +67,7 @@ impl Host {
     /// Checks the clock. A leader that is more than `cluster.max_clock_offset_ms` ahead of a majority transfers
     /// leadership and does not campaign until its clock agrees again. Otherwise its revisions, and all later ones,
     /// would follow the wrong clock.
-    pub(super) fn monitor_clock(&mut self, now: u64) {
+    pub(in crate::host) fn monitor_clock(&mut self, now: u64) {
         if !self.clocks.check.is_due(now) {
             return;
         }
@@ -99,7 +99,7 @@ impl Host {
 
     /// In BFT mode, whether this node's clock is so far behind that other validators' blocks are delayed for longer
     /// than a round. Peers report their wall clocks, so a jump that all nodes hold back does not count.
-    pub(super) fn is_clock_behind(&self) -> bool {
+    pub(in crate::host) fn is_clock_behind(&self) -> bool {
         let (others, limit_ms) = (self.member_addrs(), 2 * self.config.cluster.max_clock_offset_ms);
         self.clocks.offsets.is_behind(others.iter().map(String::as_str), self.clock.wall_ms(), limit_ms, self.now())
     }
@@ -131,7 +131,7 @@ impl Host {
     }
 
     /// Sends this node's time to each member, with an echo of that member's time.
-    pub(super) fn report_clock(&mut self, now: u64) {
+    pub(in crate::host) fn report_clock(&mut self, now: u64) {
         if !self.clocks.report.fires(now, CHECK_MS) {
             return;
         }

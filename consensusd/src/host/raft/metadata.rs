@@ -1,10 +1,10 @@
 //! This node's cache of the metadata, which is reloaded whenever the meta group applies an entry. The first leader that
 //! finds no metadata writes the initial records.
 
-use super::Host;
-use super::events::Event;
 use crate::bootstrap::{Bootstrap, PARTITIONS};
 use crate::gateway_replies::Call;
+use crate::host::Host;
+use crate::host::events::Event;
 use crate::members::Metadata;
 use crate::replica::Replica;
 use crate::rt::sleep;
@@ -26,7 +26,7 @@ const FIRST_AFTER_RECOVERY: NodeId = NodeId(1_000);
 const PAGE_BYTES: u32 = 256 << 10;
 
 #[derive(Default)]
-pub(super) struct MetadataSync {
+pub(in crate::host) struct MetadataSync {
     /// The meta group's applied index when the metadata was read, or `None` if it has not been read.
     read_at: Option<u64>,
     /// Whether any read has succeeded. Unlike `read_at`, a write does not reset this.
@@ -36,20 +36,20 @@ pub(super) struct MetadataSync {
 }
 
 impl MetadataSync {
-    pub(super) fn read_at(&self) -> Option<u64> {
+    pub(in crate::host) fn read_at(&self) -> Option<u64> {
         self.read_at
     }
 
-    pub(super) fn was_read(&self) -> bool {
+    pub(in crate::host) fn was_read(&self) -> bool {
         self.was_read
     }
 
-    pub(super) fn is_writing(&self) -> bool {
+    pub(in crate::host) fn is_writing(&self) -> bool {
         self.is_writing
     }
 
     /// Whether the metadata was read after entry `index` was applied.
-    pub(super) fn is_current_at(&self, index: u64) -> bool {
+    pub(in crate::host) fn is_current_at(&self, index: u64) -> bool {
         self.read_at.is_some_and(|read_at| read_at >= index)
     }
 }
@@ -94,7 +94,7 @@ const WRITE_PAUSE: Duration = Duration::from_millis(50);
 
 impl Host {
     /// Reloads the metadata if the meta group has applied entries since the last read.
-    pub(super) fn refresh_metadata(&mut self) {
+    pub(in crate::host) fn refresh_metadata(&mut self) {
         let meta = self.groups.get(META_GROUP);
         // Right after a restart, Raft's own state has no applied entry.
         let Some(applied) = meta.and_then(Replica::applied) else {
@@ -112,7 +112,7 @@ impl Host {
         });
     }
 
-    pub(super) fn metadata_read(&mut self, metadata: Result<Option<Metadata>, String>, applied: u64) {
+    pub(in crate::host) fn metadata_read(&mut self, metadata: Result<Option<Metadata>, String>, applied: u64) {
         self.metadata.is_reading = false;
         match metadata {
             Ok(metadata) => {
@@ -177,7 +177,7 @@ impl Host {
     }
 
     /// Writes metadata unless a write is already in progress. `call` is the request that caused the write, if any.
-    pub(super) fn write_metadata(&mut self, txn: Txn, call: Option<Call>) {
+    pub(in crate::host) fn write_metadata(&mut self, txn: Txn, call: Option<Call>) {
         let Some(meta) = self.groups.get(META_GROUP) else {
             return;
         };
@@ -198,7 +198,7 @@ impl Host {
     }
 
     /// Handles the end of a metadata write. `call` is the request whose change was written, if any.
-    pub(super) fn metadata_written(&mut self, call: Option<Call>) {
+    pub(in crate::host) fn metadata_written(&mut self, call: Option<Call>) {
         self.metadata.is_writing = false;
         if let Some(call) = call {
             self.request_written(call);
@@ -209,7 +209,7 @@ impl Host {
     }
 
     /// MEM-6: records the next format level in the data directory before any log uses it.
-    pub(super) fn save_level(&mut self) {
+    pub(in crate::host) fn save_level(&mut self) {
         let Some(level) = self.cluster.metadata().map(|metadata| metadata.cluster.next_level) else {
             return;
         };

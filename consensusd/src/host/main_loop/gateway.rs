@@ -1,8 +1,8 @@
 //! Handles calls from gatewayd: proposals, read indexes, tickets and leadership transfers.
 
-use super::leadership::Drain;
-use super::{BATCH, Host};
 use crate::group::Proposal;
+use crate::host::raft::leadership::policy::Drain;
+use crate::host::{BATCH, Host};
 use crate::rt;
 use mareedb_ipc::RingError;
 use mareedb_ipc::wire::GroupId;
@@ -11,12 +11,12 @@ use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use std::collections::BTreeMap;
 
 impl Host {
-    pub(super) fn hello_to_gateway(&self) {
+    pub(in crate::host) fn hello_to_gateway(&self) {
         self.replies.send(&FromConsensus::Hello { attachment: self.rings.attachment() });
     }
 
     /// Handles a batch of messages from gatewayd. Returns `true` if the ring is drained.
-    pub(super) fn receive_from_gateway(&mut self) -> Result<bool, RingError> {
+    pub(in crate::host) fn receive_from_gateway(&mut self) -> Result<bool, RingError> {
         let mut proposals: BTreeMap<GroupId, Vec<Proposal>> = BTreeMap::new();
         // All proposals of a batch share the arrival time of the first one.
         let mut arrived = None;

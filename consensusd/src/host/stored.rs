@@ -1,6 +1,6 @@
 //! Requests the stored state from storaged, at startup and whenever a replica has stopped, and starts replicas from it.
 
-use super::{BATCH, Host};
+use crate::host::{BATCH, Host};
 use crate::rt;
 use crate::storage::log_link::OnDurable;
 use mareedb_ipc::RingError;

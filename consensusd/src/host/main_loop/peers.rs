@@ -1,7 +1,7 @@
 //! Handles connection events and frames from other nodes.
 
-use super::{BATCH, Host};
 use crate::bootstrap::Message;
+use crate::host::{BATCH, Host};
 use crate::messages::node_report::NodeReport;
 use crate::rpc::frame::{Frame, Request, Response, Route};
 use crate::rt;
@@ -13,7 +13,7 @@ use mareedb_ipc::wire::{decode, decode_record};
 
 impl Host {
     /// Handles a batch of peer messages. Returns `true` if the rings are drained.
-    pub(super) fn receive_from_peers(&mut self) -> Result<bool, RingError> {
+    pub(in crate::host) fn receive_from_peers(&mut self) -> Result<bool, RingError> {
         let mut idle = true;
         for channel in [PeerChannel::Peer, PeerChannel::Bulk] {
             let mut count = 0;
@@ -95,7 +95,7 @@ impl Host {
     }
 
     /// Handles a frame. `member` is the sender's address, or `None` if the sender is not a verified member.
-    pub(super) fn frame_received(&mut self, from: &PeerHello, member: Option<String>, frame: Frame, now: u64) {
+    pub(in crate::host) fn frame_received(&mut self, from: &PeerHello, member: Option<String>, frame: Frame, now: u64) {
         let is_member = member.is_some();
         let addr = member.as_deref().unwrap_or(&from.identity.addr);
         // Until the cluster is formed, every sender is accepted and shown with the identity that it presents.

@@ -1,9 +1,9 @@
 //! Manages which replicas this node hosts. It starts the ones that storaged holds, creates the ones that the metadata
 //! assigns to it, and drops the ones that are no longer assigned.
 
-use super::Host;
-use super::events::Event;
 use crate::bootstrap::Bootstrap;
+use crate::host::Host;
+use crate::host::events::Event;
 use crate::members::{InitialCluster, PartitionRecord};
 use crate::replica::Replica;
 use crate::replica::start::{Start, has_no_log, start_replica};
@@ -22,7 +22,7 @@ const CLONE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl Host {
     /// Starts and drops replicas as needed, once the cluster is formed and storaged has reported its state.
-    pub(super) fn start_replicas(&mut self, now: u64) {
+    pub(in crate::host) fn start_replicas(&mut self, now: u64) {
         let (None, Some(me), true) = (&self.bft, self.cluster.my_id(), self.recovery.is_done()) else {
             return;
         };
@@ -133,7 +133,7 @@ impl Host {
     }
 
     /// Starts a registered replica from the state that storaged last reported.
-    pub(super) fn start_replica(&self, group: GroupId, parent: Option<GroupId>) {
+    pub(in crate::host) fn start_replica(&self, group: GroupId, parent: Option<GroupId>) {
         let (Some(bootstrap), Some(generation), Some(replica)) =
             (self.cluster.bootstrap(), self.recovery.generation(), self.groups.registered(group))
         else {
@@ -211,7 +211,7 @@ impl Host {
         });
     }
 
-    pub(super) fn replica_dropped(&mut self, group: GroupId) {
+    pub(in crate::host) fn replica_dropped(&mut self, group: GroupId) {
         self.groups.forget(group);
         self.partitions.read_now();
         self.replies.send(&FromConsensus::ChainsRetained(self.group_ids()));

@@ -1,0 +1,3 @@
+//! Leadership transfers.
+
+pub(crate) mod policy;

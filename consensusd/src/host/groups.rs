@@ -1,50 +1,67 @@
-//! Tracks and monitors this node's replicas, restarts failed ones individually, and limits the size of their logs.
+//! Tracks and monitors this node's replicas, and restarts failed ones individually.
 
-use super::Host;
-use super::bft::Bft;
-use super::events::Event;
+use super::events::RaftEvent;
+use super::io::Io;
+use super::log_retention::trim_log;
 use super::timer::Timer;
-use crate::group::{ENTRIES_MAX, ENTRIES_RETAINED, Group};
+use crate::bft::{GROUP, Validator};
+use crate::group::Group;
+use crate::members::{Metadata, Observations, voters};
+use crate::partitions::leaders::Leaders;
 use crate::replica::Replica;
 use crate::rpc::peers::{EntryAges, SAMPLE_MS};
-use crate::{bft, rt};
-use mareedb_ipc::Gauge;
-use mareedb_ipc::wire::stable::command::Rules;
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition, META_GROUP, ReplicaId};
+use crate::rt;
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Multiple of `storage.log_retain_bytes` that is retained for lagging members. See [`catch_up_size_max`].
-const RETAIN_FOR_MEMBERS: u64 = 32;
-/// Maximum number of entries that a log retains for lagging members.
-const ENTRIES_FOR_MEMBERS_MAX: u64 = 2_000_000;
 /// Maximum number of failures of one group within [`FAILURES_MS`]. One more makes the process exit.
 const FAILURES_MAX: usize = 5;
 /// Window for counting failures. Failures that are further apart are considered unrelated.
 const FAILURES_MS: u64 = 600_000;
 /// Interval at which the logs of sleeping groups are trimmed. It is long because they do not grow.
 const TRIM_SLEEPING_MS: u64 = 10_000;
+/// Maximum number of entries that a transfer candidate may be missing, unless they are recent.
+const CANDIDATE_LAG_ENTRIES_MAX: u64 = 1_024;
+/// Age up to which missing entries count as recent.
+const CANDIDATE_LAG_MS_MAX: u64 = 300;
+/// Lag at which a candidate is considered to have a slow link or disk, however few entries it is missing.
+const CANDIDATE_SLOW_MS: u64 = 1_000;
 
+/// What this node knows about its replica of one group, whether or not the replica is running.
+#[derive(Default)]
+struct Slot {
+    registration: Registration,
+    /// Whether the node needs the replica for readiness, because storaged held it at startup.
+    is_required: bool,
+    /// When a new replica started waiting for its parent.
+    waiting_since: Option<u64>,
+    /// Whether the group hit a storage error. If so, its leadership is not restored in this run.
+    had_storage_error: bool,
+    failures: Failures,
+}
+
+#[derive(Clone, Copy, Default)]
+enum Registration {
+    #[default]
+    Vacant,
+    /// The replica is running, starting or being dropped.
+    Registered(ReplicaId),
+    /// storaged has created the replica but failed to clone it from its parent.
+    CloneFailed(ReplicaId),
+}
+
+/// This node's Raft replicas.
 #[derive(Default)]
 pub(super) struct Groups {
     replicas: BTreeMap<GroupId, Replica>,
     /// Replicas that were awake at the last [`Groups::refresh_awake`]. Most loop iterations visit only these.
     awake: Vec<Replica>,
     has_any_woken: Arc<AtomicBool>,
-    /// Replicas that are running, starting or being dropped.
-    registered: BTreeMap<GroupId, ReplicaId>,
-    /// Replicas that storaged has created but failed to clone from their parent.
-    failed_clones: BTreeMap<GroupId, ReplicaId>,
-    /// Groups that storaged held at startup.
-    required: BTreeSet<GroupId>,
-    /// When each new replica started waiting for its parent.
-    waiting: BTreeMap<GroupId, u64>,
+    slots: BTreeMap<GroupId, Slot>,
     have_records: bool,
     trim_sleeping: Timer,
-    /// Groups that hit a storage error. Their leadership is not restored in this run.
-    with_storage_errors: BTreeSet<GroupId>,
-    failures: BTreeMap<GroupId, Failures>,
     ages: EntryAges,
     sample: Timer,
 }
@@ -52,6 +69,14 @@ pub(super) struct Groups {
 impl Groups {
     pub(super) fn get(&self, group: GroupId) -> Option<&Replica> {
         self.replicas.get(&group)
+    }
+
+    pub(super) fn get_mut(&mut self, group: GroupId) -> Option<&mut Replica> {
+        self.replicas.get_mut(&group)
+    }
+
+    fn slot_mut(&mut self, group: GroupId) -> &mut Slot {
+        self.slots.entry(group).or_default()
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &Replica> {
@@ -67,7 +92,7 @@ impl Groups {
         &self.replicas
     }
 
-    /// See [`Metadata::has_native_records`](crate::members::Metadata::has_native_records).
+    /// See [`Metadata::has_native_records`].
     pub(super) fn have_records(&self) -> bool {
         self.have_records
     }
@@ -123,56 +148,69 @@ impl Groups {
     pub(super) fn are_complete(&self) -> bool {
         let runs = |group: &GroupId| self.replicas.contains_key(group);
         let has_data = self.have_records || runs(&FIRST_DATA_GROUP);
-        runs(&META_GROUP) && has_data && self.required.iter().all(runs)
+        runs(&META_GROUP) && has_data && self.slots.iter().all(|(group, slot)| !slot.is_required || runs(group))
     }
 
     pub(super) fn are_starting(&self) -> bool {
-        self.registered.len() > self.replicas.len()
+        self.ids().len() > self.replicas.len()
+    }
+
+    /// Returns the groups whose replicas are running, starting or being dropped.
+    pub(super) fn ids(&self) -> Vec<GroupId> {
+        self.slots.keys().copied().filter(|group| self.registered(*group).is_some()).collect()
     }
 
     /// Returns the id of a group's replica if it is running, starting or being dropped.
     pub(super) fn registered(&self, group: GroupId) -> Option<ReplicaId> {
-        self.registered.get(&group).copied()
+        match self.slots.get(&group)?.registration {
+            Registration::Registered(replica) => Some(replica),
+            _ => None,
+        }
     }
 
     pub(super) fn register(&mut self, group: GroupId, replica: ReplicaId) {
-        self.registered.insert(group, replica);
-        self.waiting.remove(&group);
-        self.failed_clones.remove(&group);
+        let slot = self.slot_mut(group);
+        slot.registration = Registration::Registered(replica);
+        slot.waiting_since = None;
     }
 
     /// Marks a group's replica as required for readiness.
     pub(super) fn require(&mut self, group: GroupId) {
-        self.required.insert(group);
+        self.slot_mut(group).is_required = true;
     }
 
     /// Marks a replica as being dropped. No other replica of the group is registered until [`Groups::forget`].
     pub(super) fn start_dropping(&mut self, group: GroupId, replica: ReplicaId) {
         self.register(group, replica);
-        self.required.remove(&group);
+        self.slot_mut(group).is_required = false;
         self.ages.forget(group);
     }
 
     /// Records a failed clone. The replica must be either registered again or dropped.
     pub(super) fn record_failed_clone(&mut self, group: GroupId) {
-        self.failed_clones.extend(self.registered.remove_entry(&group));
+        if let Some(replica) = self.registered(group) {
+            self.slot_mut(group).registration = Registration::CloneFailed(replica);
+        }
     }
 
     pub(super) fn failed_clone(&self, group: GroupId) -> Option<ReplicaId> {
-        self.failed_clones.get(&group).copied()
+        match self.slots.get(&group)?.registration {
+            Registration::CloneFailed(replica) => Some(replica),
+            _ => None,
+        }
     }
 
     pub(super) fn forget(&mut self, group: GroupId) {
-        self.registered.remove(&group);
+        self.slot_mut(group).registration = Registration::Vacant;
     }
 
     /// Returns the milliseconds since this was first called for an unregistered group.
     pub(super) fn waited_ms(&mut self, group: GroupId, now: u64) -> u64 {
-        now - *self.waiting.entry(group).or_insert(now)
+        now - *self.slot_mut(group).waiting_since.get_or_insert(now)
     }
 
     pub(super) fn had_storage_error(&self, group: GroupId) -> bool {
-        self.with_storage_errors.contains(&group)
+        self.slots.get(&group).is_some_and(|slot| slot.had_storage_error)
     }
 
     pub(super) fn ages(&self) -> &EntryAges {
@@ -198,6 +236,114 @@ impl Groups {
         self.awake.retain(|replica| replica.group() != group);
         self.replicas.remove(&group)
     }
+
+    /// Samples the logs and restarts each group whose Raft instance has failed, using the same steps as at process
+    /// startup. Other groups are unaffected.
+    pub(super) fn monitor(&mut self, io: &Io, now: u64) {
+        if !self.sample.fires(now, SAMPLE_MS) {
+            return;
+        }
+        let mut failed = Vec::new();
+        for replica in &self.awake {
+            let (group, status) = (&replica.group(), replica.status());
+            if let Some(failure) = &status.stopped {
+                tracing::error!(%group, reason = failure.message, "the group failed; restarting it");
+                failed.push((*group, failure.is_storage_error));
+            }
+            match status.last.filter(|_| status.is_leader()) {
+                Some(last) => {
+                    self.ages.sample(*group, last, now);
+                    replica.ensure_first_entry();
+                }
+                None => {
+                    self.ages.forget(*group);
+                    if let Some(leader) = replica.leader_node() {
+                        replica.election_cause().set_leader(leader);
+                    }
+                }
+            }
+        }
+        for (group, by_storage) in failed {
+            let slot = self.slot_mut(group);
+            // Repeated failures are not transient. Exit with a diagnostic so that the next run starts afresh.
+            assert!(
+                slot.failures.record_failure(now) <= FAILURES_MAX,
+                "{group} failed more than {FAILURES_MAX} times within {FAILURES_MS} ms"
+            );
+            slot.had_storage_error |= by_storage;
+            self.restart(io, group);
+        }
+    }
+
+    pub(super) fn restart(&mut self, io: &Io, group: GroupId) {
+        if let Some(replica) = self.remove(group) {
+            io.events.spawn(async move {
+                replica.shut_down().await;
+                RaftEvent::ReplicaStopped(group)
+            });
+        }
+    }
+
+    /// Limits the size of the logs. TL-6: a quarantined replica is skipped, because its rebuilt state needs the log.
+    pub(super) fn trim_logs(&mut self, io: &Io, quarantined: &BTreeSet<GroupId>, now: u64) {
+        let replicas: Vec<&Replica> = match self.trim_sleeping.fires(now, TRIM_SLEEPING_MS) {
+            true => self.all().collect(),
+            false => self.awake().collect(),
+        };
+        for replica in replicas.into_iter().filter(|replica| !quarantined.contains(&replica.group())) {
+            trim_log(io, replica, if replica.raft().is_asleep() { self.replicas.len() } else { self.awake.len() });
+        }
+    }
+
+    /// Resets the replication backoff for a peer that is reachable again.
+    pub(super) fn resume_replication(&self, io: &Io, addr: &str) {
+        for replica in self.led() {
+            let members = replica.raft().members();
+            let followers = members.all().filter(|(_, location)| io.rpc.addresses().resolve(location) == addr);
+            let followers = followers.map(|(id, _)| id).collect();
+            let raft = replica.raft().clone();
+            rt::spawn(async move {
+                if let Err(error) = raft.reset_backoff(followers).await {
+                    tracing::debug!(%error, "failed to reset the replication backoff");
+                }
+            });
+        }
+    }
+
+    /// Whether a follower with match index `matched` has nearly all of the log of a group that this node leads. A
+    /// transfer succeeds only once the target has the whole log, and a failed transfer blocks the leader.
+    pub(super) fn is_caught_up(&self, group: GroupId, matched: Option<u64>, last: Option<u64>, now: u64) -> bool {
+        let lag = self.ages().known_lag(group, matched, now);
+        let few = matched.map(|index| index + CANDIDATE_LAG_ENTRIES_MAX) >= last;
+        let new = lag.is_some_and(|lag| lag < CANDIDATE_LAG_MS_MAX);
+        matched.is_some() && (few || new) && lag.is_none_or(|lag| lag < CANDIDATE_SLOW_MS)
+    }
+
+    /// Returns the nodes that vote in all groups without a partition record.
+    pub(super) fn voters(&self) -> BTreeSet<NodeId> {
+        let voters = |replica: &Replica| -> BTreeSet<NodeId> {
+            let members = replica.raft().members();
+            let voters = members.voters();
+            let locations = members.all().filter(|(id, _)| voters.contains(id));
+            locations.map(|(_, location)| location.node).collect()
+        };
+        let all = self.common().map(voters);
+        all.reduce(|all, more| &all & &more).unwrap_or_default()
+    }
+
+    /// Returns the desired voters. Until all nodes run release 0.2, only permanently lost nodes lose their votes.
+    pub(super) fn desired_voters(&self, metadata: &Metadata, observed: &Observations, me: NodeId) -> BTreeSet<NodeId> {
+        let meta = self.get(META_GROUP).map(|meta| meta.raft().members());
+        let meta = meta.map(|members| members.to_membership()).unwrap_or_default();
+        let last = meta.voters.last().into_iter().flatten();
+        let nodes = last.filter_map(|replica| meta.locations.get(replica));
+        let current: BTreeSet<NodeId> = nodes.map(|location| location.node).collect();
+        if metadata.cluster.level > 0 {
+            return voters::desired(&current, me, metadata, observed);
+        }
+        let is_lost = |id: &NodeId| metadata.nodes.get(id).is_some_and(|record| record.is_lost);
+        current.into_iter().filter(|id| !is_lost(id)).collect()
+    }
 }
 
 #[derive(Default)]
@@ -205,7 +351,7 @@ struct Failures(VecDeque<u64>);
 
 impl Failures {
     /// Records a failure and returns the number of failures within [`FAILURES_MS`], including this one.
-    fn add(&mut self, now: u64) -> usize {
+    fn record_failure(&mut self, now: u64) -> usize {
         self.0.push_back(now);
         while self.0.front().is_some_and(|at| now - at > FAILURES_MS) {
             self.0.pop_front();
@@ -214,62 +360,42 @@ impl Failures {
     }
 }
 
-/// Returns the highest index, at most `upto`, that can be purged now. Purged entries must be covered by a snapshot, and
-/// Raft must have received their outcomes.
-///
-/// storaged may have applied and snapshotted entries whose outcomes Raft has not received yet, and Raft can request
-/// outcomes only for entries that are still in the log.
-fn purgeable(upto: u64, snapshot: Option<u64>, applied: Option<u64>) -> Option<u64> {
-    Some(upto.min(snapshot?).min(applied?))
+/// A borrow of this node's replicas in either consensus mode.
+pub(super) enum Engine<'a> {
+    /// The Raft replicas, and the reports that show which nodes are online while a partition sleeps.
+    Raft(&'a mut Groups, &'a Leaders),
+    /// The validator, if it is running.
+    Bft(Option<&'a mut Validator>),
 }
 
-/// Whether a new snapshot, which covers only applied entries, would allow more entries to be purged.
-fn needs_snapshot(upto: Option<u64>, snapshot: Option<u64>, applied: Option<u64>) -> bool {
-    snapshot < upto.min(applied)
-}
-
-/// Returns the maximum log size to retain for lagging members. `free` is 0 if it is not known yet.
-///
-/// The limit leaves as much free space as the log files occupy. On a full disk, even the snapshot that allows the log
-/// to be purged could not be written.
-fn catch_up_size_max(retain: u64, data: u64, files: u64, free: u64) -> u64 {
-    // Once the log is larger than the data, catching up from a snapshot is at least as fast.
-    let limit = retain.saturating_mul(RETAIN_FOR_MEMBERS).max(data);
-    if free == 0 {
-        return limit;
+impl Engine<'_> {
+    /// Returns the groups that this node has, or is about to start.
+    pub(super) fn group_ids(&self) -> Vec<GroupId> {
+        match self {
+            Engine::Raft(groups, _) => groups.ids(),
+            Engine::Bft(_) => vec![GROUP],
+        }
     }
-    limit.min(files.saturating_add(free) / 2).max(retain)
-}
 
-/// Whether a log is too large to retain entries for lagging members. `files` is the size of its files, or 0 if unknown.
-/// It is preferred to `size`, the sum of the entry sizes, which may be a large overestimate after a restart.
-fn is_full(files: u64, size: u64, entries: u64, max: u64) -> bool {
-    let bytes = if files > 0 { files } else { size };
-    bytes > max || entries > ENTRIES_FOR_MEMBERS_MAX
-}
-
-impl Host {
     /// Returns this node's Raft replica or BFT validator for a group.
     pub(super) fn group(&self, id: GroupId) -> Option<&dyn Group> {
-        match self.validator() {
-            Some(validator) if id == bft::GROUP => Some(validator),
-            _ => Some(self.groups.replicas.get(&id)?),
+        match self {
+            Engine::Raft(groups, _) => Some(groups.get(id)?),
+            Engine::Bft(validator) => Some(validator.as_deref().filter(|_| id == GROUP)?),
         }
     }
 
-    /// Returns this node's Raft replica or BFT validator for a group, mutably.
-    pub(super) fn group_mut(&mut self, id: GroupId) -> Option<&mut dyn Group> {
-        match self.bft.as_mut().and_then(Bft::validator_mut) {
-            Some(validator) if id == bft::GROUP => Some(validator),
-            _ => Some(self.groups.replicas.get_mut(&id)?),
+    pub(super) fn replica(&self, id: GroupId) -> Option<&Replica> {
+        match self {
+            Engine::Raft(groups, _) => groups.get(id),
+            Engine::Bft(_) => None,
         }
     }
 
-    /// The groups that this node has, or is about to start.
-    pub(super) fn group_ids(&self) -> Vec<GroupId> {
-        match self.bft {
-            Some(_) => vec![bft::GROUP],
-            None => self.groups.registered.keys().copied().collect(),
+    pub(super) fn validator(&self) -> Option<&Validator> {
+        match self {
+            Engine::Raft(..) => None,
+            Engine::Bft(validator) => validator.as_deref(),
         }
     }
 
@@ -280,139 +406,12 @@ impl Host {
             group.apply_again();
         }
     }
+}
 
-    /// Samples the logs and restarts each group whose Raft instance has failed, using the same steps as at process
-    /// startup. Other groups are unaffected.
-    pub(super) fn monitor_groups(&mut self, now: u64) {
-        if !self.groups.sample.fires(now, SAMPLE_MS) {
-            return;
-        }
-        let mut failed = Vec::new();
-        for replica in &self.groups.awake {
-            let (group, status) = (&replica.group(), replica.status());
-            if let Some(failure) = &status.stopped {
-                tracing::error!(%group, reason = failure.message, "the group failed; restarting it");
-                failed.push((*group, failure.is_storage_error));
-            }
-            match status.last.filter(|_| status.is_leader()) {
-                Some(last) => {
-                    self.groups.ages.sample(*group, last, now);
-                    replica.ensure_first_entry();
-                }
-                None => {
-                    self.groups.ages.forget(*group);
-                    if let Some(leader) = replica.leader_node() {
-                        replica.election_cause().set_leader(leader);
-                    }
-                }
-            }
-        }
-        for (group, by_storage) in failed {
-            // Repeated failures are not transient. Exit with a diagnostic so that the next run starts afresh.
-            assert!(
-                self.groups.failures.entry(group).or_default().add(now) <= FAILURES_MAX,
-                "{group} failed more than {FAILURES_MAX} times within {FAILURES_MS} ms"
-            );
-            if by_storage {
-                self.groups.with_storage_errors.insert(group);
-            }
-            self.restart_group(group);
-        }
-    }
-
-    pub(super) fn restart_group(&mut self, group: GroupId) {
-        if let Some(replica) = self.groups.remove(group) {
-            self.events.spawn(async move {
-                replica.shut_down().await;
-                Event::ReplicaStopped(group)
-            });
-        }
-    }
-
-    /// Whether a replica's log is too large to keep retaining entries that are still needed.
-    pub(super) fn is_log_full(&self, replica: &Replica) -> bool {
-        self.is_too_large(replica.log().size(), replica.log().entry_count())
-    }
-
-    /// Whether a log of `size` bytes and `entries` entries is too large to keep retaining needed entries.
-    pub(super) fn is_too_large(&self, size: u64, entries: u64) -> bool {
-        let retain = self.config.storage.log_retain_bytes;
-        let files = self.storage_status_page.get(Gauge::LogFileBytes);
-        let data = self.storage_status_page.get(Gauge::DataBytes);
-        let free = self.storage_status_page.get(Gauge::FreeBytes);
-        is_full(files, size, entries, catch_up_size_max(retain, data, files, free))
-    }
-
-    /// Purges logs that exceed their share of `storage.log_retain_bytes` or have too many entries, once a snapshot
-    /// covers the entries. Entries that members need to catch up are retained, within limits (ADR 21).
-    pub(super) fn trim_logs(&mut self, now: u64) {
-        let (all, awake) = (self.groups.replicas.len(), self.groups.awake().count());
-        let also_sleeping = self.groups.trim_sleeping.fires(now, TRIM_SLEEPING_MS);
-        let retain = self.config.storage.log_retain_bytes;
-        let files = self.storage_status_page.get(Gauge::LogFileBytes);
-        let replicas: Vec<&Replica> = match also_sleeping {
-            true => self.groups.all().collect(),
-            false => self.groups.awake().collect(),
-        };
-        for replica in replicas {
-            // TL-6: a quarantined replica applies nothing, and its rebuilt state will need the log.
-            if self.tamperlock.quarantine(replica.group()).is_some() {
-                continue;
-            }
-            let log = replica.log();
-            let mut share = retain / if replica.raft().is_asleep() { all } else { awake } as u64;
-            if files > retain {
-                // Small writes occupy whole blocks and only whole files are deleted, so shrink the share by the factor
-                // by which the files exceed the limit. Always retain enough for a follower that was briefly offline.
-                let fitting = u128::from(log.size()) * u128::from(retain);
-                let fitting = u64::try_from(fitting / u128::from(files)).unwrap_or(u64::MAX);
-                share = share.min(fitting.max(retain / 16));
-            }
-            let has_too_many_entries = log.entry_count() > ENTRIES_MAX;
-            let beyond = has_too_many_entries.then(|| log.purge_index_for_entries(ENTRIES_RETAINED)).flatten();
-            let beyond = beyond.max(log.purge_index_for_bytes(share));
-            let is_full = self.is_log_full(replica);
-            let status = replica.status();
-            let index = |at: Option<LogPosition>| at.map(|at| at.index);
-            let purged = index(status.purged);
-            let matched = |member: ReplicaId| *status.matched.get(&member)?;
-            let needed = replica.catching_up().common_entry(purged, matched);
-            let needed = needed.filter(|_| !is_full);
-            let (snapshot, applied) = (index(status.snapshot), index(status.applied));
-            let upto = beyond.map(|beyond| beyond.min(needed.unwrap_or(beyond)));
-            let purge = upto.and_then(|upto| purgeable(upto, snapshot, applied)).filter(|upto| Some(*upto) > purged);
-            replica.catching_up().give_up_below(purge.filter(|_| is_full).unwrap_or(0));
-            let needs_snapshot = needs_snapshot(upto, snapshot, applied);
-            if purge.is_none() && !needs_snapshot {
-                continue;
-            }
-            let raft = replica.raft().clone();
-            rt::spawn(async move {
-                let mut result = Ok(());
-                if let Some(upto) = purge {
-                    result = raft.purge(upto).await;
-                }
-                if needs_snapshot && result.is_ok() {
-                    result = raft.snapshot().await;
-                }
-                if let Err(error) = result {
-                    tracing::debug!(%error, "failed to purge or snapshot the log");
-                }
-            });
-        }
-    }
-
-    /// Returns the settings that this node writes to the log when it leads.
-    pub(super) fn rules(&self) -> Rules {
-        let (limits, storage) = (&self.config.limits, &self.config.storage);
-        Rules {
-            quota_bytes: storage.quota_bytes,
-            idempotency_keys_max: limits.idempotency_keys_max,
-            idempotency_ttl_ms: limits.idempotency_ttl_ms,
-            session_ttl_ms: limits.session_ttl_ms,
-            history_ms: storage.history_ms,
-        }
-    }
+/// Returns the nodes that are joining a cluster in BFT mode and have nearly caught up.
+pub(super) fn caught_up_joiners(validator: &Validator) -> impl Iterator<Item = NodeId> {
+    let config = validator.config();
+    config.members().filter(|node| !config.is_validator(*node) && validator.is_caught_up(*node))
 }
 
 #[cfg(test)]
@@ -420,81 +419,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn purged_entries_are_covered_and_applied() {
-        for (upto, snapshot, applied, expected) in [
-            (30, Some(40), Some(50), Some(30)),
-            (30, Some(30), Some(30), Some(30)),
-            (30, Some(29), Some(50), Some(29)),
-            (30, None, Some(50), None),
-            // storaged is ahead: its snapshot covers entries whose outcomes Raft has not received yet.
-            (30, Some(40), Some(20), Some(20)),
-            (30, Some(10), Some(20), Some(10)),
-            (30, Some(40), None, None),
-        ] {
-            let actual = purgeable(upto, snapshot, applied);
-            assert_eq!(actual, expected, "{upto} {snapshot:?} {applied:?}");
-        }
-    }
-
-    #[test]
-    fn snapshot_is_built_only_if_it_allows_a_purge() {
-        for (upto, snapshot, applied, expected) in [
-            (Some(30), None, Some(50), true),
-            (Some(30), Some(29), Some(50), true),
-            (Some(30), Some(30), Some(50), false),
-            (None, None, Some(50), false),
-            // Without a quorum more is written than can be applied.
-            (Some(30), Some(10), Some(20), true),
-            (Some(30), Some(20), Some(20), false),
-            (Some(30), None, None, false),
-        ] {
-            let actual = needs_snapshot(upto, snapshot, applied);
-            assert_eq!(actual, expected, "{upto:?} {snapshot:?} {applied:?}");
-        }
-    }
-
-    #[test]
-    fn log_retained_for_lagging_members_does_not_fill_the_disk() {
-        const RETAIN: u64 = 32 << 20;
-        let gib = |count: u64| count << 30;
-        for (data, files, free, expected) in [
-            (0, gib(1), gib(1000), RETAIN_FOR_MEMBERS * RETAIN),
-            (gib(60), gib(30), gib(1000), gib(60)),
-            // 17.5 GiB
-            (gib(60), gib(30), gib(5), gib(35) / 2),
-            (gib(60), RETAIN, 1, RETAIN),
-            (gib(60), gib(30), 0, gib(60)),
-        ] {
-            let actual = catch_up_size_max(RETAIN, data, files, free);
-            assert_eq!(actual, expected, "{data} {files} {free}");
-        }
-    }
-
-    /// LIVE-4: a restored leader overestimates entry sizes, and would otherwise purge entries that a member is missing.
-    #[test]
-    fn file_size_decides_whether_a_log_is_full() {
-        let has_too_many_entries = ENTRIES_FOR_MEMBERS_MAX + 1;
-        for (files, size, entries, expected) in [
-            (100, 900, 1, false),
-            (100, 0, 1, false),
-            (101, 0, 1, true),
-            (0, 100, 1, false),
-            (0, 101, 1, true),
-            (100, 100, has_too_many_entries, true),
-        ] {
-            let actual = is_full(files, size, entries, 100);
-            assert_eq!(actual, expected, "{files} {size} {entries}");
-        }
-    }
-
-    #[test]
     fn failures_that_are_far_apart_are_not_counted_together() {
         let mut failures = Failures::default();
         for number in 0..100 {
-            assert_eq!(failures.add(number * (FAILURES_MS + 1)), 1);
+            assert_eq!(failures.record_failure(number * (FAILURES_MS + 1)), 1);
         }
         let now = 100 * (FAILURES_MS + 1);
-        let counted: Vec<usize> = (0..3).map(|number| failures.add(now + number)).collect();
+        let counted: Vec<usize> = (0..3).map(|number| failures.record_failure(now + number)).collect();
         assert_eq!(counted, [1, 2, 3]);
     }
 }

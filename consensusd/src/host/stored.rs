@@ -1,16 +1,14 @@
-//! Requests the stored state from storaged, at startup and whenever a replica has stopped, and starts replicas from it.
+//! Requests the stored state from storaged, at startup and whenever a replica has stopped. Replicas start from it.
 
-use crate::host::{BATCH, Host};
+use super::io::Io;
 use crate::rt;
 use crate::storage::log_link::OnDurable;
-use mareedb_ipc::RingError;
-use mareedb_ipc::wire::stable::log::NodeRecord;
-use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, ToStorage};
+use mareedb_ipc::wire::storage::{ReplicaState, ToStorage};
 use mareedb_ipc::wire::{GroupId, RandomId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
-pub(super) struct Recovery {
+pub(super) struct StoredState {
     recovered: Option<Recovered>,
     /// The sequence number of the last `Hello` to storaged, which its report echoes.
     last_hello: u64,
@@ -25,8 +23,8 @@ struct Recovered {
     replicas: BTreeMap<GroupId, ReplicaState>,
 }
 
-impl Recovery {
-    pub(super) fn is_done(&self) -> bool {
+impl StoredState {
+    pub(super) fn is_known(&self) -> bool {
         self.recovered.is_some()
     }
 
@@ -36,13 +34,13 @@ impl Recovery {
     }
 
     /// Returns the replicas in the last report that have not been dropped since.
-    pub(super) fn all_stored(&self) -> impl Iterator<Item = &ReplicaState> {
+    pub(super) fn all(&self) -> impl Iterator<Item = &ReplicaState> {
         let replicas = self.recovered.iter().flat_map(|recovered| recovered.replicas.values());
         replicas.filter(|state| !self.is_dropped(state.replica))
     }
 
     /// Returns the stored state of a group's replica, unless it was dropped.
-    pub(super) fn stored(&self, group: GroupId) -> Option<&ReplicaState> {
+    pub(super) fn get(&self, group: GroupId) -> Option<&ReplicaState> {
         self.recovered.as_ref()?.replicas.get(&group).filter(|state| !self.is_dropped(state.replica))
     }
 
@@ -54,13 +52,11 @@ impl Recovery {
     pub(super) fn record_dropped(&mut self, replica: ReplicaId) {
         self.dropped.insert(replica);
     }
-}
 
-impl Host {
     /// Requests a report from storaged, which sends it after processing all operations already in the ring.
-    pub(super) fn hello_to_storage(&mut self) {
-        self.recovery.last_hello += 1;
-        let (link, number) = (self.link.clone(), self.recovery.last_hello);
+    pub(super) fn request(&mut self, io: &Io) {
+        self.last_hello += 1;
+        let (link, number) = (io.link.clone(), self.last_hello);
         rt::spawn(async move {
             let attachment = link.attachment();
             let hello = ToStorage::Hello { attachment, number };
@@ -68,63 +64,30 @@ impl Host {
         });
     }
 
-    pub(super) fn restart_after_recovery(&mut self, group: GroupId) {
-        self.hello_to_storage();
-        self.recovery.stopped.insert(group, self.recovery.last_hello);
+    /// Requests the state from which a stopped group restarts.
+    pub(super) fn request_for_restart(&mut self, io: &Io, group: GroupId) {
+        self.request(io);
+        self.stopped.insert(group, self.last_hello);
     }
 
-    /// Handles a batch of messages from storaged. Returns `true` if the ring is drained.
-    pub(super) fn receive_from_storage(&mut self) -> Result<bool, RingError> {
-        for _ in 0..BATCH {
-            let Some(message) = self.rings.next_from_storage()? else {
-                return Ok(true);
-            };
-            match self.link.receive(message) {
-                Some(FromStorage::Recovered { attachment, number, generation, replicas, dropped, records })
-                    if attachment == self.link.attachment() =>
-                {
-                    self.recovery.dropped.extend(dropped);
-                    let recovered = Recovered {
-                        generation,
-                        replicas: replicas.into_iter().map(|state| (state.group, state)).collect(),
-                    };
-                    self.storage_recovered(number, recovered, &records);
-                }
-                Some(FromStorage::Up { .. }) => {
-                    // The previous storaged may have crashed before responding to a `Hello`.
-                    if !self.recovery.is_done() || !self.recovery.stopped.is_empty() {
-                        self.hello_to_storage();
-                    }
-                    self.apply_again();
-                    self.partitions.read_now();
-                    self.tamperlock.poll_now();
-                }
-                Some(FromStorage::PartitionsChanged) => self.partitions.read_now(),
-                Some(FromStorage::ChainsChanged(groups)) => {
-                    groups.into_iter().for_each(|group| self.tamperlock.poll_chain_now(group));
-                    self.maintenance.expire();
-                }
-                _ => {}
-            }
+    /// Repeats an open request, because the previous storaged may have crashed before responding.
+    pub(super) fn storage_restarted(&mut self, io: &Io) {
+        if !self.is_known() || !self.stopped.is_empty() {
+            self.request(io);
         }
-        Ok(false)
     }
 
-    fn storage_recovered(&mut self, number: u64, recovered: Recovered, records: &[NodeRecord]) {
-        tracing::info!(
-            after_ms = self.now(),
-            groups = recovered.replicas.len(),
-            "received the stored state from storaged"
-        );
-        if self.recovery.recovered.replace(recovered).is_none() {
-            self.read_bft_records(records);
-            self.start_bootstrap(records);
-            return;
-        }
-        let waiting = &mut self.recovery.stopped;
-        let due: Vec<GroupId> = waiting.extract_if(.., |_, hello| *hello <= number).map(|(group, _)| group).collect();
-        for group in due {
-            self.start_replica(group, None);
-        }
+    /// Records the report for the `Hello` with the given number. Returns the stopped groups that can now restart.
+    pub(super) fn reported(
+        &mut self,
+        number: u64,
+        generation: RandomId,
+        replicas: Vec<ReplicaState>,
+        dropped: Vec<ReplicaId>,
+    ) -> Vec<GroupId> {
+        self.dropped.extend(dropped);
+        let replicas = replicas.into_iter().map(|state| (state.group, state)).collect();
+        self.recovered = Some(Recovered { generation, replicas });
+        self.stopped.extract_if(.., |_, hello| *hello <= number).map(|(group, _)| group).collect()
     }
 }

@@ -1,12 +1,20 @@
 //! Handles administrative requests in BFT mode. An operator's request makes this node approve a change, which takes
 //! effect once a quorum of validators has approved it (BFT-20).
 
+use super::own_settings;
+use super::upgrade::finalizing_change;
 use crate::bft::{GROUP, Validator};
 use crate::bft_types::config::{Change, ClusterConfig, PublicKey, Settings};
-use crate::host::Host;
-use crate::host::raft::coordinator::requests::{PendingRequest, not_ready};
+use crate::host::admin::{PendingRequest, not_ready};
+use crate::host::cluster::Cluster;
+use crate::host::groups::caught_up_joiners;
+use crate::host::health::Health;
+use crate::host::io::Io;
+use crate::host::tamperlock::TamperLock;
+use crate::host::timer::Timer;
 use crate::members::requests::is_next_policy;
 use crate::members::{NodeInfo, incarnation_of};
+use bytes::Bytes;
 use mareedb_config::MESSAGE_EXTRA_BYTES;
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::stable::log::NodeRecord;
@@ -81,30 +89,59 @@ fn cancel(validator: &mut Validator, name: &str) -> Result<(), MembersError> {
     ))
 }
 
-impl Host {
-    /// Responds to the waiting requests that can now be completed.
-    pub(crate) fn serve_approvals(&mut self, now: u64) {
-        for waiting in std::mem::take(&mut self.requests) {
-            match self.approve(&waiting, now) {
-                Some(result) => self.replies.members(waiting.call, result.map(|()| self.bft_jobs())),
-                None => self.requests.push(waiting),
-            }
+/// The settings that each node stores for itself. The operators of other nodes cannot change them.
+#[derive(Default)]
+pub(super) struct LocalRecords {
+    pub licence: String,
+    /// The durable users and permissions, or `None` until they are loaded.
+    pub policy: Option<Bytes>,
+    /// The policy that is being saved.
+    next_policy: Option<Bytes>,
+}
+
+impl LocalRecords {
+    /// Saves a new policy. Returns `None` until it is durable.
+    fn save_policy(&mut self, io: &Io, replaces: &[u8; 32], policy: &[u8]) -> Option<Result<(), MembersError>> {
+        if self.next_policy.is_some() {
+            return None;
         }
-        self.dial_new_nodes();
+        match is_next_policy(self.policy.as_ref()?, replaces, policy) {
+            Ok(true) => {}
+            other => return Some(other.map(drop)),
+        }
+        let value = encode(self.next_policy.insert(policy.to_vec().into())).into();
+        io.save_record(NodeRecord { name: POLICY.into(), value });
+        None
     }
 
+    pub(super) fn policy_saved(&mut self) {
+        self.policy = self.next_policy.take();
+    }
+}
+
+/// Turns operators' requests into this node's approvals.
+pub(super) struct ApprovalHandler<'a> {
+    pub io: &'a Io,
+    pub cluster: &'a Cluster,
+    pub health: &'a Health,
+    pub records: &'a mut LocalRecords,
+    pub validator: Option<&'a mut Validator>,
+}
+
+impl ApprovalHandler<'_> {
     /// Processes a request. Returns `None` while it waits for the new node or for the disk.
-    fn approve(&mut self, waiting: &PendingRequest, now: u64) -> Option<Result<(), MembersError>> {
+    pub(super) fn approve(&mut self, waiting: &PendingRequest, now: u64) -> Option<Result<(), MembersError>> {
         // Accept a policy even before this node has joined, so that it never has to serve without authentication.
         if let MembersAction::SetPolicy { replaces, policy, .. } = &waiting.request.action {
-            return self.save_policy(replaces, policy);
+            return self.records.save_policy(self.io, replaces, policy);
         }
-        let Some(config) = self.validator().map(Validator::config) else {
+        let Some(validator) = self.validator.as_deref_mut() else {
             return Some(Err(not_ready("this node has no configuration yet")));
         };
+        let config = validator.config();
         let change = match &waiting.request.action {
             MembersAction::Jobs => return Some(Ok(())),
-            MembersAction::Finalize => match self.finalizing_change() {
+            MembersAction::Finalize => match finalizing_change(self.io, self.cluster, self.health, validator) {
                 Some(change) => change,
                 None => return Some(Ok(())),
             },
@@ -115,12 +152,12 @@ impl Host {
                 )));
             }
             MembersAction::InstallLicence { text } => {
-                self.save_record(NodeRecord { name: LICENCE.into(), value: encode(text).into() });
-                self.bft.as_mut()?.licence.clone_from(text);
+                self.io.save_record(NodeRecord { name: LICENCE.into(), value: encode(text).into() });
+                self.records.licence.clone_from(text);
                 return Some(Ok(()));
             }
             MembersAction::SetPolicy { .. } => unreachable!("SetPolicy is handled above"),
-            MembersAction::Cancel { name } => return Some(cancel(self.validator_mut()?, name)),
+            MembersAction::Cancel { name } => return Some(cancel(validator, name)),
             MembersAction::Add { reads_only: true, .. } => {
                 Err(rejected("BFT mode does not support read-only members: every member is a validator"))
             }
@@ -128,7 +165,7 @@ impl Host {
                 if config.members().any(|node| !config.is_validator(node) && config.nodes[&node].info.addr == *addr) {
                     return Some(Ok(()));
                 }
-                match self.new_node(addr, &config.rows(), waiting) {
+                match waiting.new_node(self.io, self.cluster, addr, &config.rows()) {
                     Err(reason) if now < waiting.deadline && reason.kind != MembersErrorKind::IsMember => {
                         return None;
                     }
@@ -143,30 +180,17 @@ impl Host {
                 Ok(Change::Guard { prefix: prefix.clone().into(), keys })
             }
         };
-        let validator = self.validator_mut()?;
         Some(change.and_then(|change| {
             tracing::info!(change = validator.describe(&change), "an operator approved a change");
             validator.approve(change).map_err(rejected)
         }))
     }
 
-    /// Saves a new policy. Returns `None` until it is durable.
-    fn save_policy(&mut self, replaces: &[u8; 32], policy: &[u8]) -> Option<Result<(), MembersError>> {
-        let bft = self.bft.as_mut().filter(|bft| bft.next_policy.is_none())?;
-        match is_next_policy(bft.policy.as_ref()?, replaces, policy) {
-            Ok(true) => {}
-            other => return Some(other.map(drop)),
-        }
-        let value = encode(bft.next_policy.insert(policy.to_vec().into())).into();
-        self.save_record(NodeRecord { name: POLICY.into(), value });
-        None
-    }
-
-    fn bft_jobs(&self) -> Vec<Job> {
-        let Some(validator) = self.validator() else {
+    pub(super) fn jobs(&self) -> Vec<Job> {
+        let Some(validator) = &self.validator else {
             return Vec::new();
         };
-        let (config, total_bytes) = (validator.config(), self.storage_status_page.get(Gauge::DataBytes));
+        let (config, total_bytes) = (validator.config(), self.io.storage_status_page.get(Gauge::DataBytes));
         let pending = validator.pending().into_iter().filter(|it| !matches!(it.change, Change::Promote(_)));
         let pending = pending.filter_map(|it| {
             let missing = config.quorum().saturating_sub(it.approvals.0.len());
@@ -196,49 +220,35 @@ impl Host {
         });
         pending.chain(joining).collect()
     }
+}
 
-    /// Returns the block size that fits the members' rings.
-    fn fitting_block_bytes(&mut self) -> Option<u64> {
-        let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
-        let current = size(self.validator()?.config().settings.block_bytes);
-        let (needed, now) = (size(self.config.limits.request_bytes_max + 2 * MESSAGE_EXTRA_BYTES), self.now());
-        let fitting = &mut self.bft.as_mut()?.fitting;
-        if now >= fitting.1 {
-            *fitting = (self.rpc.command_limit().block_bytes(current, needed) as u64, now + BLOCK_SIZE_REFRESH_MS);
-        }
-        Some(fitting.0)
-    }
+#[derive(Default)]
+pub(super) struct AutoApprover {
+    /// The block size that fits the members' rings.
+    fitting_bytes: u64,
+    refresh: Timer,
+}
 
+impl AutoApprover {
     /// Approves the changes that need no operator: the settings in this node's configuration file, and the promotion of
     /// a joining node whose state is verified.
-    pub(super) fn auto_approve(&mut self) {
-        let Some(fitting) = self.fitting_block_bytes() else {
-            return;
-        };
-        let Some(validator) = self.validator() else {
-            return;
-        };
-        let (config, own) = (validator.config(), self.own_settings());
+    pub(super) fn auto_approve(&mut self, io: &Io, tamperlock: &TamperLock, validator: &mut Validator) {
+        let (config, own) = (validator.config(), own_settings(io));
         let ready =
-            self.caught_up_joiners().filter(|node| self.tamperlock.has_matching_seal(GROUP, *node) == Some(true));
+            caught_up_joiners(validator).filter(|node| tamperlock.has_matching_seal(GROUP, *node) == Some(true));
         let current = config.settings.block_bytes;
+        if self.refresh.fires(io.now(), BLOCK_SIZE_REFRESH_MS) {
+            let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+            let needed = io.config.limits.request_bytes_max + 2 * MESSAGE_EXTRA_BYTES;
+            self.fitting_bytes = io.rpc.command_limit().block_bytes(size(current), size(needed)) as u64;
+        }
         // A faulty member may report a different ring size to each node. That must not block changes to the other
         // settings.
-        let sizes = BTreeSet::from([fitting, current.min(own.block_bytes)]);
+        let sizes = BTreeSet::from([self.fitting_bytes, current.min(own.block_bytes)]);
         let settings = sizes.into_iter().map(|block_bytes| Settings { block_bytes, ..own.clone() });
         let settings = settings.filter(|settings| *settings != config.settings).map(Change::Settings);
         let changes: Vec<Change> = ready.map(Change::Promote).chain(settings).collect();
-        if let Some(validator) = self.validator_mut() {
-            changes.into_iter().for_each(|change| validator.keep_approving(change));
-        }
-    }
-
-    /// Returns the joining nodes that have nearly caught up.
-    pub(crate) fn caught_up_joiners(&self) -> impl Iterator<Item = NodeId> {
-        self.validator().into_iter().flat_map(|validator| {
-            let config = validator.config();
-            config.members().filter(|node| !config.is_validator(*node) && validator.is_caught_up(*node))
-        })
+        changes.into_iter().for_each(|change| validator.keep_approving(change));
     }
 }
 

@@ -2,28 +2,33 @@
 //! to the rest of the node.
 
 mod approvals;
-mod attest;
-mod frames;
+pub(super) mod attest;
+pub(super) mod frames;
 mod genesis;
 mod upgrade;
 
-use super::Host;
+use super::cluster::Cluster;
 use super::events::Event;
-use crate::bft::genesis::{GENESIS, GenesisBuilder, GenesisRecord};
-use crate::bft::join::Welcomes;
+use super::io::Io;
+use super::log_retention::is_log_too_large;
+use super::node::Node;
+use super::stored::StoredState;
+use super::tamperlock::TamperLock;
+use crate::bft::genesis::{GENESIS, GenesisBuilder};
 use crate::bft::storage::recovery::{RECOVERY_RECORD, RecoveryInput, RecoveryRecord, Restored};
-use crate::bft::{GROUP, HostState, Io, JOURNAL, Validator};
+use crate::bft::{GROUP, HostState, JOURNAL, Validator};
 use crate::bft_types::config::{FIRST_LEVEL, Settings, median};
-use crate::bft_types::genesis::GenesisParams;
-
+use crate::bft_types::genesis::{GenesisParams, SignedGenesisMessage};
+use approvals::{ApprovalHandler, AutoApprover, LICENCE, LocalRecords, POLICY};
+use genesis::{FirstConfig, welcome_joiners};
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::decode;
 use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::view::{ClusterView, Forming};
 use serde::de::DeserializeOwned;
-
 use std::sync::Arc;
 use tokio::sync::Notify;
+use upgrade::{common_level, maintain_level};
 
 /// The lifecycle stage of the validator.
 #[derive(Default)]
@@ -37,46 +42,27 @@ enum Stage {
     Stopped,
 }
 
-/// The main loop's state in BFT mode.
-#[derive(Default)]
-pub(super) struct Bft {
-    wake: Arc<Notify>,
-    stage: Stage,
-    /// The node records read at startup, until they are consumed.
-    saved: Option<GenesisRecord>,
-    recovery_record: Option<RecoveryRecord>,
-    /// The genesis state of an initial member. It is retained to serve members that are missing signatures.
-    genesis_builder: Option<GenesisBuilder>,
-    /// The welcomes received by a joining node.
-    welcomes: Welcomes,
-    /// The number of the configuration that the metadata records reflect.
-    published: Option<u64>,
-    /// The licence text. Each node stores its own.
-    licence: String,
-    /// This node's durable users and permissions, or `None` until they are loaded. The operators of other nodes cannot
-    /// change them.
-    policy: Option<bytes::Bytes>,
-    /// The policy that is being saved.
-    next_policy: Option<bytes::Bytes>,
-    /// The block size that fits the members' rings, and the time at which to recompute it.
-    fitting: (u64, u64),
-}
-
-impl Bft {
-    pub(super) fn new(wake: Arc<Notify>) -> Bft {
-        Bft { wake, ..Bft::default() }
-    }
-
-    pub(super) fn is_restoring(&self) -> bool {
-        matches!(self.stage, Stage::Restoring)
-    }
-
-    pub(super) fn validator_mut(&mut self) -> Option<&mut Validator> {
-        match &mut self.stage {
+impl Stage {
+    fn running(&mut self) -> Option<&mut Validator> {
+        match self {
             Stage::Running(validator) => Some(validator),
             _ => None,
         }
     }
+}
+
+/// The main loop's parts in BFT mode.
+#[derive(Default)]
+pub(super) struct BftMode {
+    wake: Arc<Notify>,
+    stage: Stage,
+    /// The record read at startup, until the validator is restored from it.
+    recovery_record: Option<RecoveryRecord>,
+    /// The number of the configuration that the metadata records reflect.
+    published: Option<u64>,
+    first_config: FirstConfig,
+    records: LocalRecords,
+    auto_approver: AutoApprover,
 }
 
 /// Decodes the node record called `name`. Returns the name as the error if the record is malformed.
@@ -85,71 +71,80 @@ fn read_record<T: DeserializeOwned>(records: &[NodeRecord], name: &'static str) 
     record.map(|record| decode(&record.value).map_err(|_| name)).transpose()
 }
 
-impl Host {
+/// Returns the settings from this node's configuration file.
+fn own_settings(io: &Io) -> Settings {
+    Settings::of(&io.config, io.rules(), io.rpc.command_limit().own())
+}
+
+impl BftMode {
+    pub(super) fn new(wake: Arc<Notify>) -> BftMode {
+        BftMode { wake, ..BftMode::default() }
+    }
+
+    pub(super) fn is_restoring(&self) -> bool {
+        matches!(self.stage, Stage::Restoring)
+    }
+
     /// Returns this node's validator if it is running.
-    pub fn validator(&self) -> Option<&Validator> {
-        match &self.bft.as_ref()?.stage {
+    fn validator(&self) -> Option<&Validator> {
+        match &self.stage {
             Stage::Running(validator) => Some(validator),
             _ => None,
         }
     }
 
-    /// Returns a mutable reference to this node's validator if it is running.
-    pub fn validator_mut(&mut self) -> Option<&mut Validator> {
-        self.bft.as_mut()?.validator_mut()
+    pub(super) fn validator_mut(&mut self) -> Option<&mut Validator> {
+        self.stage.running()
     }
 
-    pub(super) fn read_bft_records(&mut self, records: &[NodeRecord]) {
-        let Some(bft) = &mut self.bft else {
-            return;
-        };
-        let mut read = || {
-            bft.saved = read_record(records, GENESIS)?;
-            bft.recovery_record = read_record(records, RECOVERY_RECORD)?;
-            bft.policy = Some(read_record(records, approvals::POLICY)?.unwrap_or_default());
-            Ok(())
-        };
-        let read = read();
-        bft.licence = read_record(records, approvals::LICENCE).unwrap_or_default().unwrap_or_default();
-        if let Err(name) = read {
-            self.record_damaged(name);
-        }
+    /// Loads the node records. Returns the name of a malformed record as the error.
+    pub(super) fn read_records(&mut self, records: &[NodeRecord]) -> Result<(), &'static str> {
+        self.records.licence = read_record(records, LICENCE).unwrap_or_default().unwrap_or_default();
+        self.first_config.saved = read_record(records, GENESIS)?;
+        self.recovery_record = read_record(records, RECOVERY_RECORD)?;
+        self.records.policy = Some(read_record(records, POLICY)?.unwrap_or_default());
+        Ok(())
     }
 
-    pub(super) fn bft_record_saved(&mut self, name: &str) {
-        if let Some(bft) = self.bft.as_mut().filter(|_| name == approvals::POLICY) {
-            bft.policy = bft.next_policy.take();
-        }
-        if let Some(genesis_builder) =
-            self.bft.as_mut().and_then(|bft| bft.genesis_builder.as_mut()).filter(|_| name == GENESIS)
-        {
-            genesis_builder.on_saved();
-        }
-    }
-
-    /// Returns the settings from this node's configuration file.
-    fn own_settings(&self) -> Settings {
-        Settings::of(&self.config, self.rules(), self.rpc.command_limit().own())
-    }
-
-    /// Advances the validator's startup, or performs periodic maintenance once it is running.
-    pub(super) fn maintain_validator(&mut self) {
-        match self.bft.as_ref().map(|bft| &bft.stage) {
-            Some(Stage::Waiting) => self.start_validator(),
-            Some(Stage::Running(_)) => {
-                #[cfg(feature = "faults")]
-                self.read_misbehaviour();
-                self.update_host_state();
-                self.welcome_joiners();
-                self.auto_approve();
-                self.maintain_level();
-            }
+    pub(super) fn record_saved(&mut self, name: &str) {
+        match name {
+            POLICY => self.records.policy_saved(),
+            GENESIS => self.first_config.genesis_saved(),
             _ => {}
         }
     }
 
-    fn start_validator(&mut self) {
-        let Some(bootstrap) = self.cluster.bootstrap() else {
+    /// Advances the validator's startup, or performs periodic maintenance once it is running.
+    pub(super) fn maintain(&mut self, node: &mut Node) {
+        if matches!(self.stage, Stage::Waiting) {
+            return self.start_validator(&node.io, &mut node.cluster, &node.stored);
+        }
+        #[cfg(feature = "faults")]
+        self.read_misbehaviour(&node.io);
+        self.update_host_state(node);
+        let Node { io, cluster, health, tamperlock, .. } = node;
+        if let Some(validator) = self.stage.running() {
+            welcome_joiners(io, cluster, validator);
+            self.auto_approver.auto_approve(io, tamperlock, validator);
+            cluster.save_level();
+            maintain_level(io, cluster, health, validator);
+        }
+    }
+
+    /// Responds to the operators' requests that can now be completed.
+    pub(super) fn serve_requests(&mut self, node: &mut Node, now: u64) {
+        let Node { io, cluster, health, requests, .. } = node;
+        let mut handler =
+            ApprovalHandler { io, cluster, health, records: &mut self.records, validator: self.stage.running() };
+        requests.serve(io, |pending| Some(handler.approve(pending, now)?.map(|()| handler.jobs())));
+    }
+
+    pub(super) fn on_genesis_message(&mut self, node: &mut Node, signed: SignedGenesisMessage) {
+        self.first_config.on_message(&node.io, &mut node.cluster, signed, matches!(self.stage, Stage::Waiting));
+    }
+
+    fn start_validator(&mut self, io: &Io, cluster: &mut Cluster, stored: &StoredState) {
+        let Some(bootstrap) = cluster.bootstrap() else {
             return;
         };
         let (Some(formed), Some(me), Some(secret)) = (bootstrap.formed(), bootstrap.my_id(), bootstrap.signing_key())
@@ -158,126 +153,116 @@ impl Host {
         };
         // MEM-6: save the cluster's format level instead of this release's, so that the node can still be downgraded.
         if bootstrap.saved_level() < FIRST_LEVEL {
-            return self.save_in_bootstrap(|bootstrap| bootstrap.save_level(FIRST_LEVEL));
+            return cluster.save_in_bootstrap(|bootstrap| bootstrap.save_level(FIRST_LEVEL));
         }
         let params = GenesisParams {
             public_key: secret.verifying_key().to_bytes(),
-            settings: self.own_settings(),
-            time_ms: self.clock.time_ms(),
+            settings: own_settings(io),
+            time_ms: io.clock.time_ms(),
         };
-        let welcomed = self.welcomed().map(|(_, config)| config.clone());
-        let Some(bft) = &mut self.bft else {
-            return;
-        };
-        if bootstrap.is_initial_member() && bft.genesis_builder.is_none() {
-            bft.genesis_builder = Some(GenesisBuilder::new(me, formed.clone(), secret, bft.saved.take(), params));
+        let welcomed = self.first_config.welcomed(io).map(|(_, config)| config.clone());
+        let FirstConfig { genesis_builder, saved, .. } = &mut self.first_config;
+        if bootstrap.is_initial_member() && genesis_builder.is_none() {
+            *genesis_builder = Some(GenesisBuilder::new(me, formed.clone(), secret, saved.take(), params));
         }
-        let genesis = bft.genesis_builder.as_ref().and_then(GenesisBuilder::genesis).cloned();
+        let genesis = genesis_builder.as_ref().and_then(GenesisBuilder::genesis).cloned();
         let first = genesis.as_ref().map(|genesis| genesis.config.clone()).or(welcomed);
-        let Some(recovery_record) = bft.recovery_record.take().or(first.map(RecoveryRecord::first)) else {
-            return self.advance_genesis();
+        let Some(recovery_record) = self.recovery_record.take().or(first.map(RecoveryRecord::first)) else {
+            return self.first_config.advance_genesis(io, cluster);
         };
-        bft.stage = Stage::Restoring;
-        let state = |group| self.recovery.stored(group).cloned();
+        self.stage = Stage::Restoring;
+        let state = |group| stored.get(group).cloned();
         let start = RecoveryInput {
             me,
             recovery_record,
             genesis,
             log: state(GROUP),
             journal: state(JOURNAL),
-            link: self.link.clone(),
+            link: io.link.clone(),
         };
-        self.events.spawn(async move {
-            match start.restore().await {
-                Ok(restored) => Event::Restored(Box::new(restored)),
-                Err(reason) => Event::StartFailed(reason),
-            }
-        });
+        io.events.spawn(async move { Event::Restored(start.restore().await.map(Box::new)) });
     }
 
-    pub(super) fn validator_restored(&mut self, restored: Restored) {
-        let (now, bootstrap) = (self.now(), self.cluster.bootstrap());
-        let (Some(formed), Some(secret)) = (self.cluster.formed(), bootstrap.and_then(|it| it.signing_key())) else {
+    pub(super) fn validator_restored(&mut self, node: &mut Node, restored: Restored) {
+        let (now, bootstrap) = (node.io.now(), node.cluster.bootstrap());
+        let (Some(formed), Some(secret)) = (node.cluster.formed(), bootstrap.and_then(|it| it.signing_key())) else {
             return;
         };
-        let Some(bft) = self.bft.as_mut().filter(|bft| bft.is_restoring()) else {
+        if !self.is_restoring() {
             return;
-        };
-        let io = Io {
-            cluster: formed.cluster,
-            link: self.link.clone(),
-            rpc: self.rpc.clone(),
-            replies: self.replies.clone(),
-            clock: self.clock.clone(),
-            wake: bft.wake.clone(),
-        };
-        let validator = Validator::new(restored, secret, io, self.config.cluster.election_timeout_min_ms / 2, now);
-        tracing::info!(height = validator.tip().height, "the validator has started");
-        bft.stage = Stage::Running(Box::new(validator));
-        self.publish_config();
-        self.tamperlock.poll_now();
-        self.maintenance.expire();
-    }
-
-    pub(super) fn stop_validator(&mut self) {
-        if let Some(bft) = &mut self.bft {
-            bft.stage = Stage::Stopped;
         }
+        let io = crate::bft::Io {
+            cluster: formed.cluster,
+            link: node.io.link.clone(),
+            rpc: node.io.rpc.clone(),
+            replies: node.io.replies.clone(),
+            clock: node.io.clock.clone(),
+            wake: self.wake.clone(),
+        };
+        let validator = Validator::new(restored, secret, io, node.io.config.cluster.election_timeout_min_ms / 2, now);
+        tracing::info!(height = validator.tip().height, "the validator has started");
+        self.stage = Stage::Running(Box::new(validator));
+        self.publish_config(node);
+        node.tamperlock.poll_now();
+        node.schedule.maintenance.expire();
     }
 
-    pub(super) fn turn_validator(&mut self, now: u64) {
+    pub(super) fn turn_validator(&mut self, node: &mut Node, now: u64) {
         let Some(validator) = self.validator_mut() else {
             return;
         };
         validator.turn(now);
         if validator.is_removed()
-            && let Some(formed) = self.cluster.formed()
+            && let Some(formed) = node.cluster.formed()
         {
-            self.removal_reported(formed.cluster);
+            node.cluster.removal_reported(formed.cluster);
         }
-        self.publish_config();
+        self.publish_config(node);
     }
 
     /// Updates the main loop's membership from the validator's configuration.
-    fn publish_config(&mut self) {
-        let Some(Bft { stage: Stage::Running(validator), published, .. }) = &mut self.bft else {
+    fn publish_config(&mut self, node: &mut Node) {
+        let Stage::Running(validator) = &self.stage else {
             return;
         };
         let config = validator.config();
-        if published.replace(config.number) != Some(config.number) {
-            self.cluster.set_metadata(Some(config.rows()));
-            self.forget_addresses();
-            self.announcer.ping_now();
-            self.maintenance.expire();
+        if self.published.replace(config.number) != Some(config.number) {
+            node.cluster.set_metadata(Some(config.rows()));
+            node.cluster.forget_addresses();
+            node.schedule.ping.expire();
+            node.schedule.maintenance.expire();
         }
     }
 
-    pub(super) fn update_host_state(&mut self) {
-        let Some(validator) = self.validator() else {
+    pub(super) fn stop_validator(&mut self) {
+        self.stage = Stage::Stopped;
+    }
+
+    pub(super) fn update_host_state(&mut self, node: &Node) {
+        let Node { io, cluster, health, tamperlock, .. } = node;
+        let Some(validator) = self.validator_mut() else {
             return;
         };
-        let (retain, files) = (self.config.storage.log_retain_bytes, self.storage_status_page.get(Gauge::LogFileBytes));
-        let addrs = self.member_addrs();
-        let round_trips = addrs.iter().map(|addr| self.clocks.round_trips().shortest(addr).unwrap_or(0));
+        let (retain, files) = (io.config.storage.log_retain_bytes, io.storage_status_page.get(Gauge::LogFileBytes));
+        let addrs = cluster.member_addrs();
+        let round_trips = addrs.iter().map(|addr| health.clocks.round_trips().shortest(addr).unwrap_or(0));
         let host_state = HostState {
             round_trip_ms: median(round_trips),
-            is_clock_behind: self.is_clock_behind(),
-            common_level: self.common_level(),
-            is_sealing: self.tamperlock.is_sealing(GROUP),
-            is_quarantined: self.tamperlock.quarantine(GROUP).is_some(),
-            needs_rebuild: self.tamperlock.needs_snapshot(GROUP),
-            is_log_full: self.is_too_large(0, validator.log_entries()),
+            is_clock_behind: health.clocks.is_behind(io, cluster),
+            common_level: common_level(cluster),
+            is_sealing: tamperlock.is_sealing(GROUP),
+            is_quarantined: tamperlock.quarantine(GROUP).is_some(),
+            needs_rebuild: tamperlock.needs_snapshot(GROUP),
+            is_log_full: is_log_too_large(io, 0, validator.log_entries()),
             log_share: retain.saturating_mul(1000).checked_div(files).unwrap_or(1000).min(1000),
         };
-        if let Some(validator) = self.validator_mut() {
-            validator.set_host_state(host_state);
-        }
+        validator.set_host_state(host_state);
     }
 
     /// Reads the Byzantine behaviour to inject from the file `liar` in the data directory.
     #[cfg(feature = "faults")]
-    fn read_misbehaviour(&mut self) {
-        let file = std::path::Path::new(&self.config.server.data_dir).join("liar");
+    fn read_misbehaviour(&mut self, io: &Io) {
+        let file = std::path::Path::new(&io.config.server.data_dir).join("liar");
         let name = std::fs::read_to_string(file).unwrap_or_default();
         if let Some(validator) = self.validator_mut().filter(|_| !mareedb_ipc::world::is_simulated()) {
             validator.set_misbehaviour(crate::bft::byzantine::Misbehaviour::from_name(name.trim()));
@@ -285,14 +270,13 @@ impl Host {
     }
 
     /// Adds the validator's status to `view`.
-    pub(super) fn add_validator_status(&self, view: &mut ClusterView) {
-        let Some(bft) = &self.bft else {
-            return;
-        };
-        view.licence.clone_from(&bft.licence);
-        view.access.clone_from(&bft.policy);
+    pub(super) fn complete_view(&self, tamperlock: &TamperLock, view: &mut ClusterView) {
+        view.licence.clone_from(&self.records.licence);
+        view.access.clone_from(&self.records.policy);
         let Some(validator) = self.validator() else {
-            if let Some((message, awaited)) = bft.genesis_builder.as_ref().and_then(GenesisBuilder::awaited) {
+            if let Some((message, awaited)) =
+                self.first_config.genesis_builder.as_ref().and_then(GenesisBuilder::awaited)
+            {
                 view.forming = Some(Forming { message, awaited });
             }
             return;
@@ -304,7 +288,7 @@ impl Host {
             // Slow links need no warning, because round timeouts adapt automatically.
             member.slow_round_trip_ms = None;
         }
-        view.ready = validator.is_ready() && view.quarantine.is_none() && self.tamperlock.has_chain(GROUP);
+        view.ready = validator.is_ready() && view.quarantine.is_none() && tamperlock.has_chain(GROUP);
         view.is_missing_data = view.me.id.is_none_or(|me| !validator.config().is_validator(me));
         view.groups = vec![validator.group_view()];
         view.bft = Some(validator.view());

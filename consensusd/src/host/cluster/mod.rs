@@ -1,25 +1,31 @@
 //! This node's cluster state: bootstrap until the cluster is formed, and its membership afterwards.
 
-pub(super) mod reachability;
+mod reachability;
 
+use super::io::Io;
 use crate::bootstrap::{
     Action, Bootstrap, MEMBERS, Message, RECOVERED_WITHOUT, REMOVED, modes_differ, record_damaged, removed,
 };
-use crate::host::Host;
-use crate::host::events::Event;
-use crate::members::{InitialCluster, Member, Metadata};
+use crate::members::{InitialCluster, Member, Metadata, NodeState};
+use crate::messages::node_report::{NodePlacement, NodeReport};
 use crate::rpc::frame::Frame;
 use crate::rpc::peers::Peers;
 use mareedb_config::Config;
 use mareedb_ipc::Gauge;
+use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::stable::log::NodeRecord;
-use mareedb_ipc::wire::storage::ToStorage;
 use mareedb_ipc::wire::{NodeId, RandomId, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};
+use reachability::Reachability;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 pub(super) struct Cluster {
+    io: Arc<Io>,
+    /// The connection state and the last reports of the other nodes.
+    pub peers: Peers,
+    reachability: Reachability,
     name: String,
     addr: String,
     rest_addr: String,
@@ -29,6 +35,9 @@ pub(super) struct Cluster {
     rejection: Option<Reason>,
     /// Whether a member has reported that this node was removed.
     is_removed: bool,
+    /// REC-1: the address of a node that reported that the cluster was recovered without this node. Once it is set,
+    /// this node no longer participates in the old cluster.
+    recovered_without: Option<String>,
     /// The metadata as last read, or `None` if it has not been read or does not exist yet.
     metadata: Option<Metadata>,
     /// The members listed in the metadata. Without metadata, the initial members are used instead.
@@ -43,26 +52,31 @@ pub(super) fn own_addr(config: &Config, port: u16) -> String {
 }
 
 impl Cluster {
-    pub(super) fn new(config: &Config, name: String) -> Cluster {
+    pub(super) fn new(io: &Arc<Io>, name: String) -> Cluster {
+        let config = &io.config;
         Cluster {
+            io: io.clone(),
+            peers: Peers::default(),
+            reachability: Reachability::new(config),
             name,
             addr: own_addr(config, config.cluster.consensus_port),
             rest_addr: own_addr(config, config.server.rest_port),
             bootstrap: None,
             rejection: None,
             is_removed: false,
+            recovered_without: None,
             metadata: None,
             members: Vec::new(),
         }
     }
 
-    fn start(
-        &mut self,
-        config: &Config,
-        records: &[NodeRecord],
-        peers: &Peers,
-        (discovered, foreign): (&[String], &[String]),
-    ) {
+    /// Starts bootstrap from this node's records, unless one of them is damaged.
+    pub(super) fn start(&mut self, records: &[NodeRecord]) {
+        if self.rejection.is_some() {
+            return;
+        }
+        let (config, peers) = (&self.io.config, &self.peers);
+        let (discovered, foreign) = self.reachability.discovered();
         match Bootstrap::new(config, &self.name, &self.addr, &self.rest_addr, records, Box::new(RandomId::generate)) {
             Ok(mut bootstrap) => {
                 // gatewayd may have reported connections before the records arrived.
@@ -139,7 +153,8 @@ impl Cluster {
 
     /// Returns a reason not to serve keys if this node started as a single-node cluster and has since been configured
     /// for replication. Until the other nodes are added, a write would be stored on only one disk.
-    pub(super) fn single_node_reason(&self, config: &Config) -> Option<Reason> {
+    pub(super) fn single_node_reason(&self) -> Option<Reason> {
+        let config = &self.io.config;
         let replication_factor = config.cluster.replication_factor;
         let metadata = self.metadata.as_ref()?;
         let never_grew = metadata.cluster.next_node == NodeId(2);
@@ -172,7 +187,7 @@ impl Cluster {
     /// Whether a node belongs to this cluster, according to the identity that it presents. A node without a member
     /// record is accepted: it may have been added while this node was offline, and this node can learn of it only from
     /// frames that it accepts (MEM-2).
-    pub(super) fn is_member(&self, node: &NodeIdentity) -> bool {
+    fn is_member(&self, node: &NodeIdentity) -> bool {
         let (Some(formed), Some(id)) = (self.formed(), node.id) else {
             return false;
         };
@@ -192,41 +207,64 @@ impl Cluster {
     }
 
     /// Returns the addresses to which bootstrap maintains connections.
-    pub(super) fn bootstrap_targets(&self) -> BTreeSet<String> {
+    fn bootstrap_targets(&self) -> BTreeSet<String> {
         let bootstrap = self.bootstrap();
         bootstrap.map_or_else(BTreeSet::new, Bootstrap::targets)
     }
 
-    pub(super) fn connected(&mut self, addr: &str, identity: &NodeIdentity) {
-        if let Some(bootstrap) = &mut self.bootstrap {
-            bootstrap.connected(addr, identity.incarnation, identity.cluster);
-        }
+    pub(super) fn recovered_without(&self) -> Option<&str> {
+        self.recovered_without.as_deref()
     }
-}
 
-impl Host {
-    pub(super) fn start_bootstrap(&mut self, records: &[NodeRecord]) {
-        let discovered = self.reachability.discovered();
-        if self.cluster.rejection.is_none() {
-            self.cluster.start(&self.config, records, &self.peers, discovered);
-        }
-        self.status_page.set(Gauge::Ready, 1);
-        // Start the existing replicas in this loop iteration.
-        self.maintenance.expire();
-        self.ping();
+    /// Whether the metadata shows that this node is being removed.
+    pub(super) fn is_leaving(&self) -> bool {
+        let record = self.my_id().and_then(|me| self.metadata()?.nodes.get(&me));
+        record.is_some_and(|record| record.state == NodeState::Leaving)
+    }
+
+    pub(super) fn name_of(&self, node: NodeId) -> String {
+        let member = self.members().iter().find(|it| it.id == node);
+        member.map_or_else(|| node.to_string(), |member| member.info.name.clone())
+    }
+
+    /// Returns how long to defer work on all partitions after a change, so that one pass covers many changes.
+    pub(super) fn batch_ms(&self) -> u64 {
+        let metadata = self.metadata();
+        metadata.map_or(0, |metadata| metadata.partitions.len() as u64 / 10)
+    }
+
+    /// Builds this node's report for its peers. Returns `None` if its key is not durable yet.
+    pub(super) fn report(&self) -> Option<NodeReport> {
+        let bootstrap = self.bootstrap()?;
+        let (public_key, first_level) = bootstrap.key()?;
+        let metadata = self.metadata();
+        let newest = metadata.and_then(|metadata| metadata.nodes.keys().next_back());
+        Some(NodeReport {
+            public_key,
+            known_level: LEVEL,
+            saved_level: bootstrap.saved_level(),
+            first_level,
+            newest_node: newest.copied(),
+            free_bytes: self.io.storage_status_page.get(Gauge::FreeBytes),
+            is_draining: self.io.is_draining(),
+            is_bft: self.io.config.cluster.bft_mode,
+            placement: NodePlacement {
+                zone: self.io.config.cluster.zone.clone(),
+                is_evacuating: self.io.is_evacuating(),
+            },
+        })
     }
 
     /// Updates the addresses of the discovered nodes.
     pub(super) fn nodes_discovered(&mut self, addrs: Vec<String>, foreign: Vec<String>) {
-        if let Some(bootstrap) = &mut self.cluster.bootstrap {
+        if let Some(bootstrap) = &mut self.bootstrap {
             bootstrap.set_discovered(&addrs, &foreign);
         }
         self.reachability.set_discovered(addrs, foreign);
-        self.maintenance.expire();
     }
 
     pub(super) fn tick_bootstrap(&mut self, now: u64) {
-        if let Some(bootstrap) = &mut self.cluster.bootstrap {
+        if let Some(bootstrap) = &mut self.bootstrap {
             let actions = bootstrap.tick(now);
             self.execute_actions(actions);
         }
@@ -234,101 +272,96 @@ impl Host {
 
     /// Handles a member's notice that this node was removed. The replicas stop once the notice is durable.
     pub(super) fn removal_reported(&mut self, cluster: RandomId) {
-        let formed = self.cluster.formed().map(|formed| formed.cluster);
-        if formed == Some(cluster) && !std::mem::replace(&mut self.cluster.is_removed, true) {
+        let formed = self.formed().map(|formed| formed.cluster);
+        if formed == Some(cluster) && !std::mem::replace(&mut self.is_removed, true) {
             let value = encode(&cluster).into();
             let record = NodeRecord { name: REMOVED.into(), value };
-            self.execute_actions(vec![Action::Save(record)]);
+            self.io.save_record(record);
         }
     }
 
     /// REC-1: records that the cluster was recovered without this node, which then stops serving, even after a restart.
-    pub(super) fn cluster_was_recovered(&self, by: &str) {
-        if let Some(formed) = self.cluster.formed() {
+    fn cluster_was_recovered(&mut self, by: &str) {
+        tracing::warn!(by, "the cluster was recovered without this node, which no longer serves requests");
+        self.recovered_without = Some(by.to_owned());
+        if let Some(formed) = self.formed() {
             let value = encode(&(formed.cluster, by)).into();
             let name = RECOVERED_WITHOUT.into();
-            self.execute_actions(vec![Action::Save(NodeRecord { name, value })]);
+            self.io.save_record(NodeRecord { name, value });
         }
     }
 
     /// Stops this node from participating because the named record is unreadable.
     pub(super) fn record_damaged(&mut self, name: &str) {
-        self.cluster.rejection = Some(record_damaged(name));
+        self.rejection = Some(record_damaged(name));
     }
 
     /// Stores the members' REST addresses.
     pub(super) fn save_members(&self) {
-        let members = self.cluster.members().iter();
+        let members = self.members().iter();
         let addrs: Vec<&str> = members.map(|member| member.info.rest_addr.as_str()).collect();
         let value = encode(&addrs).into();
         let name = MEMBERS.into();
-        self.execute_actions(vec![Action::Save(NodeRecord { name, value })]);
+        self.io.save_record(NodeRecord { name, value });
     }
 
-    /// Stops participating in the cluster.
-    fn leave_cluster(&mut self) {
-        let Some(formed) = self.cluster.formed() else {
-            return;
+    /// Stops participating in the cluster after a removal. Returns `false` if this node has no cluster.
+    pub(super) fn leave(&mut self) -> bool {
+        let Some(formed) = self.formed() else {
+            return false;
         };
-        let reason = removed(formed.cluster, &self.cluster.identity().name, self.bft.is_some());
+        let reason = removed(formed.cluster, &self.identity().name, self.io.config.cluster.bft_mode);
         tracing::warn!(code = reason.code, "{}", reason.message);
-        self.cluster.rejection = Some(reason);
-        self.cluster.bootstrap = None;
-        self.groups.shut_down_all();
-        self.stop_validator();
+        self.rejection = Some(reason);
+        self.bootstrap = None;
+        true
     }
 
     pub(super) fn record_saved(&mut self, name: &str) {
-        if name == REMOVED {
-            self.leave_cluster();
-        }
-        self.bft_record_saved(name);
-        if let Some(bootstrap) = &mut self.cluster.bootstrap {
+        if let Some(bootstrap) = &mut self.bootstrap {
             let actions = bootstrap.saved(name);
             self.execute_actions(actions);
         }
-        // A format level takes effect once all nodes have reported saving it.
-        self.announcer.ping_now();
-        self.maintenance.expire();
     }
 
     /// Handles a bootstrap message. `is_member` is true if the sender is a member.
     pub(super) fn bootstrap_message(&mut self, from: &NodeIdentity, is_member: bool, message: Message, now: u64) {
         // SEC-4: a removal is persisted, so it is not accepted from a node without a local member record.
-        let is_known = !self.requires_tls() || self.cluster.others().any(|member| Some(member.id) == from.id);
+        let is_known = !self.io.requires_tls() || self.others().any(|member| Some(member.id) == from.id);
         if let (Message::Removed(cluster), true) = (&message, is_member && is_known) {
             return self.removal_reported(*cluster);
         }
-        if let Some(bootstrap) = &mut self.cluster.bootstrap {
+        if let Some(bootstrap) = &mut self.bootstrap {
             let actions = bootstrap.message(&from.addr, from.incarnation, message, now);
             self.execute_actions(actions);
         }
     }
 
-    /// Completes a recovery once all groups have their new membership.
-    pub(super) fn finish_recovery(&mut self) {
-        if self.groups.are_complete() {
-            self.save_in_bootstrap(|bootstrap| bootstrap.recovery_done().map(Action::Save));
-        }
+    pub(super) fn save_in_bootstrap(&mut self, save: impl FnOnce(&mut Bootstrap) -> Option<Action>) {
+        let action = self.bootstrap.as_mut().and_then(save);
+        self.execute_actions(action.into_iter().collect());
     }
 
-    pub(super) fn save_in_bootstrap(&mut self, save: impl FnOnce(&mut Bootstrap) -> Option<Action>) {
-        let action = self.cluster.bootstrap.as_mut().and_then(save);
-        self.execute_actions(action.into_iter().collect());
+    /// MEM-6: records the next format level in the data directory before any log uses it.
+    pub(super) fn save_level(&mut self) {
+        let Some(level) = self.metadata().map(|metadata| metadata.cluster.next_level) else {
+            return;
+        };
+        self.save_in_bootstrap(|bootstrap| bootstrap.save_level(level));
     }
 
     /// Wraps a bootstrap message in the frame for this node's consensus mode.
     pub(super) fn bootstrap_frame(&self, message: &Message) -> Frame {
-        match self.bft {
-            Some(_) => Frame::BftBootstrap(encode(message).into()),
-            None => Frame::Bootstrap(encode(message).into()),
+        match self.io.config.cluster.bft_mode {
+            true => Frame::BftBootstrap(encode(message).into()),
+            false => Frame::Bootstrap(encode(message).into()),
         }
     }
 
     /// Handles a bootstrap message from a node in the other consensus mode.
     pub(super) fn other_mode_message_received(&mut self, from: &NodeIdentity, now: u64) {
-        if let Some(bootstrap) = &mut self.cluster.bootstrap {
-            bootstrap.set_rejection(modes_differ(from, self.bft.is_some()), now);
+        if let Some(bootstrap) = &mut self.bootstrap {
+            bootstrap.set_rejection(modes_differ(from, self.io.config.cluster.bft_mode), now);
             // A hello in this mode shows the sender the mismatch. The sender has no cluster, so it does not reply.
             if bootstrap.formed().is_some() && from.cluster.is_none() {
                 let hello = Action::Send(from.addr.clone(), bootstrap.hello());
@@ -337,28 +370,16 @@ impl Host {
         }
     }
 
-    /// Saves a node record, and calls [`Host::record_saved`] once it is durable.
-    pub(super) fn save_record(&self, record: NodeRecord) {
-        self.execute_actions(vec![Action::Save(record)]);
-    }
-
     fn execute_actions(&self, actions: Vec<Action>) {
         for action in actions {
             match action {
                 Action::Send(addr, message) => {
                     let hello = self.peers.get(&addr).and_then(|peer| peer.hello.as_ref());
                     if message.is_legacy() || hello.is_some_and(|hello| hello.has_release(0, 2)) {
-                        self.rpc.send(&addr, &self.bootstrap_frame(&message));
+                        self.io.rpc.send(&addr, &self.bootstrap_frame(&message));
                     }
                 }
-                Action::Save(record) => {
-                    let link = self.link.clone();
-                    self.events.spawn(async move {
-                        let name = record.name.clone();
-                        link.send_durably(&ToStorage::SaveNodeRecord { record }).await;
-                        Event::RecordSaved(name)
-                    });
-                }
+                Action::Save(record) => self.io.save_record(record),
             }
         }
     }

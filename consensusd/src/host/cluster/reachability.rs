@@ -8,11 +8,11 @@
 //! `cluster.peers` and the discovered addresses. Trusting an address supplied by the sender would let a copy of a
 //! member's disk vote in that member's place.
 
-use crate::host::Host;
+use super::Cluster;
 use crate::replica::Replica;
 use crate::rpc::peers::PEERS_MAX;
-use mareedb_config::TlsMode;
-use mareedb_ipc::planted;
+use mareedb_config::Config;
+use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, PeerHello};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{META_GROUP, NodeId};
@@ -31,25 +31,29 @@ const CALLER_MS: u64 = 60_000;
 const CALLERS_MAX: usize = PEERS_MAX / 4;
 
 #[derive(Default)]
-pub(in crate::host) struct Reachability {
+pub(super) struct Reachability {
     /// When a known member was last seen leading.
     led_at: u64,
     /// When each member stopped responding at its recorded address.
     silent: BTreeMap<NodeId, u64>,
     /// Addresses advertised by non-members and by members that have moved, with the time of the last frame.
     callers: BTreeMap<String, u64>,
-    /// Addresses of nodes that are being added.
-    extra_targets: BTreeSet<String>,
+    /// The addresses in `cluster.peers`.
+    configured: Vec<String>,
     /// The discovered addresses for this cluster, and those for other clusters.
     discovered: (Vec<String>, Vec<String>),
 }
 
 impl Reachability {
-    pub(in crate::host) fn discovered(&self) -> (&[String], &[String]) {
+    pub(super) fn new(config: &Config) -> Reachability {
+        Reachability { configured: config.cluster.peers.clone(), ..Reachability::default() }
+    }
+
+    pub(super) fn discovered(&self) -> (&[String], &[String]) {
         (&self.discovered.0, &self.discovered.1)
     }
 
-    pub(in crate::host) fn set_discovered(&mut self, discovered: Vec<String>, foreign: Vec<String>) {
+    pub(super) fn set_discovered(&mut self, discovered: Vec<String>, foreign: Vec<String>) {
         self.discovered = (discovered, foreign);
     }
 
@@ -59,30 +63,65 @@ impl Reachability {
     }
 }
 
-impl Host {
+impl Cluster {
+    pub(crate) fn connected(&mut self, addr: &str, peer: PeerHello) {
+        tracing::info!(addr, peer = peer.identity.name, "connected");
+        if let Some(bootstrap) = &mut self.bootstrap {
+            bootstrap.connected(addr, peer.identity.incarnation, peer.identity.cluster);
+        }
+        // A different node at a member's address does not mean that the member is back.
+        if self.is_member(&peer.identity) || self.formed().is_none() {
+            self.io.rpc.down_nodes().frame_received(addr);
+        }
+        self.peers.up(addr, peer);
+    }
+
+    pub(crate) fn disconnected(&mut self, addr: &str, reason: DownReason) {
+        // Log an outage once, whatever its length and causes, but log again if the peer starts or stops rejecting us.
+        let before = self.peers.down_reason(addr);
+        let rejects = |reason| matches!(reason, DownReason::Rejected | DownReason::Recovered);
+        if before.is_none_or(|before| rejects(before) != rejects(reason)) {
+            tracing::info!(addr, ?reason, "not connected");
+        }
+        // In BFT mode there is no recovery, and any node could claim one.
+        if reason == DownReason::Recovered && self.recovered_without.is_none() && !self.io.config.cluster.bft_mode {
+            self.cluster_was_recovered(addr);
+        }
+        self.peers.down(addr, reason);
+        self.io.rpc.peer_down(addr);
+        if reason == DownReason::Refused {
+            self.io.rpc.down_nodes().connection_refused(addr);
+        }
+    }
+
+    pub(crate) fn is_node_online(&self, node: NodeId, now: u64) -> bool {
+        Some(node) == self.my_id()
+            || self.io.rpc.addresses().get(node).is_some_and(|addr| self.peers.is_online(&addr, now))
+    }
+
     /// Returns the addresses at which this node searches for members: `cluster.peers` and the discovered ones.
-    fn known_addrs(&self) -> impl Iterator<Item = &String> {
-        self.config.cluster.peers.iter().chain(&self.reachability.discovered.0)
+    pub(crate) fn known_addrs(&self) -> impl Iterator<Item = &String> {
+        self.reachability.configured.iter().chain(&self.reachability.discovered.0)
     }
 
     /// Resolves all member addresses again, because the metadata may have newer ones.
-    pub(in crate::host) fn forget_addresses(&mut self) {
-        self.rpc.addresses().set(BTreeMap::new());
-        self.find_members(self.now());
+    pub(crate) fn forget_addresses(&mut self) {
+        self.io.rpc.addresses().set(BTreeMap::new());
+        self.find_members(self.io.now());
     }
 
     /// Determines the address at which each member responds.
-    pub(in crate::host) fn find_members(&mut self, now: u64) {
+    pub(crate) fn find_members(&mut self, now: u64) {
         let known_addrs: Vec<String> = self.known_addrs().cloned().collect();
+        let others: Vec<_> = self.others().cloned().collect();
         let reachability = &mut self.reachability;
         reachability.callers.retain(|_, at| now.saturating_sub(*at) < CALLER_MS);
-        let others: Vec<_> = self.cluster.others().collect();
         reachability.silent.retain(|node, _| others.iter().any(|member| member.id == *node));
         let mut addresses = BTreeMap::new();
         for member in others {
             let responds = |addr: &&String| self.peers.is_connected_to(addr, member.info.incarnation);
             let known = &member.info.addr;
-            let current = self.rpc.addresses().get(member.id);
+            let current = self.io.rpc.addresses().get(member.id);
             let addr = if responds(&known) {
                 reachability.silent.remove(&member.id);
                 known.clone()
@@ -99,56 +138,52 @@ impl Host {
             };
             addresses.insert(member.id, addr);
         }
-        if self.rpc.addresses().set(addresses) {
+        if self.io.rpc.addresses().set(addresses) {
             let all = self.member_addrs();
-            self.rpc.command_limit().set_members(&all);
+            self.io.rpc.command_limit().set_members(&all);
         }
-    }
-
-    /// Sets the additional addresses to dial.
-    pub(in crate::host) fn set_extra_targets(&mut self, extra_targets: &[String]) {
-        self.reachability.extra_targets = extra_targets.iter().cloned().collect();
     }
 
     /// The addresses of the other members or, before the cluster is formed, of all nodes that bootstrap knows.
-    pub(in crate::host) fn member_addrs(&self) -> BTreeSet<String> {
-        if self.cluster.formed().is_none() {
-            return self.cluster.bootstrap_targets();
+    pub(crate) fn member_addrs(&self) -> BTreeSet<String> {
+        if self.formed().is_none() {
+            return self.bootstrap_targets();
         }
-        let others = self.cluster.others();
+        let others = self.others();
         others
             .map(|member| {
-                let current = self.rpc.addresses().get(member.id);
+                let current = self.io.rpc.addresses().get(member.id);
                 current.unwrap_or_else(|| member.info.addr.clone())
             })
             .filter(|addr| !addr.is_empty())
             .collect()
     }
 
-    /// The addresses to keep connections with, and the member that is expected at each.
-    pub(in crate::host) fn targets(&self, now: u64) -> BTreeMap<String, Option<NodeId>> {
+    /// The addresses to keep connections with, and the member that is expected at each. `new_nodes` holds the
+    /// addresses of the nodes that are being added.
+    pub(crate) fn targets(&self, new_nodes: &[String], now: u64) -> BTreeMap<String, Option<NodeId>> {
         let unexpected = |addr: &String| (addr.clone(), None);
-        let Some(formed) = self.cluster.formed() else {
-            let targets = self.cluster.bootstrap_targets();
+        let Some(formed) = self.formed() else {
+            let targets = self.bootstrap_targets();
             return targets.iter().map(unexpected).collect();
         };
-        let own = self.cluster.addr();
+        let own = self.addr();
         let lost = |node| self.reachability.is_lost(node, now);
-        let others: Vec<_> = self.cluster.others().collect();
+        let others: Vec<_> = self.others().collect();
         let mut targets: BTreeMap<String, Option<NodeId>> = BTreeMap::new();
         if others.iter().any(|member| lost(member.id)) {
             targets.extend(self.known_addrs().map(unexpected));
         }
         targets.extend(self.reachability.callers.keys().map(unexpected));
-        if self.cluster.metadata().is_none() {
+        if self.metadata().is_none() {
             // gatewayd may be connected to members that were added after the cluster formed.
             let connected = self.peers.connected().map(|(addr, _)| addr.to_owned());
             targets.extend(connected.map(|addr| (addr, None)));
         }
-        targets.extend(self.reachability.extra_targets.iter().map(unexpected));
+        targets.extend(new_nodes.iter().map(unexpected));
         // Dial this node's previous address. If the same node responds there, the data directory was cloned.
         let me = formed.members.iter();
-        let me = me.filter(|member| Some(member.id) == self.cluster.my_id());
+        let me = me.filter(|member| Some(member.id) == self.my_id());
         targets.extend(me.map(|member| unexpected(&member.info.addr)));
         for member in others {
             // Another member may now use the address of one that has moved.
@@ -161,77 +196,59 @@ impl Host {
 
     /// Whether a rejection from `addr` indicates a problem with this node. An unrelated cluster may run at a discovered
     /// address, at this node's former address, or at the address of a node that is being added.
-    pub(in crate::host) fn expects_member_at(&self, addr: &str) -> bool {
+    pub(crate) fn expects_member_at(&self, addr: &str) -> bool {
         let is_discovered = self.reachability.discovered.0.iter().any(|discovered| discovered == addr);
-        if self.cluster.formed().is_none() {
+        if self.formed().is_none() {
             return !is_discovered;
         }
-        let is_configured = !is_discovered && self.config.cluster.peers.iter().any(|peer| peer == addr);
-        self.cluster.others().any(|member| is_configured || member.info.addr == addr)
+        let is_configured = !is_discovered && self.reachability.configured.iter().any(|peer| peer == addr);
+        self.others().any(|member| is_configured || member.info.addr == addr)
     }
 
     /// Returns the address at which this node reaches the member that sent a frame, or `None` if the sender is not a
     /// verified member (MEM-1).
-    pub(in crate::host) fn sender_addr(&self, from: &PeerHello) -> Option<String> {
+    pub(crate) fn sender_addr(&self, from: &PeerHello) -> Option<String> {
+        self.sender_addr_with(from, || false)
+    }
+
+    /// Like [`Cluster::sender_addr`], but `is_member` can confirm a sender that the local metadata does not list.
+    pub(crate) fn sender_addr_with(&self, from: &PeerHello, is_member: impl FnOnce() -> bool) -> Option<String> {
         let sender = &from.identity;
-        if !self.cluster.is_member(sender) {
+        if !self.is_member(sender) {
             return None;
         }
         // A node that is not in the local metadata yet can be reached only at its advertised address.
-        let known = sender.id.and_then(|id| self.rpc.addresses().get(id));
-        if known.is_none() && !self.accepts_unknown_nodes() && !self.is_member_in_quarantine(sender) {
+        let known = sender.id.and_then(|id| self.io.rpc.addresses().get(id));
+        if known.is_none() && !self.accepts_unknown_nodes() && !is_member() {
             return None;
         }
         let addr = known.unwrap_or_else(|| sender.addr.clone());
         if let Some(id) = sender.id.filter(|_| failpoint(Failpoint::CopyCounts)) {
-            self.rpc.addresses().moved(id, &sender.addr);
+            self.io.rpc.addresses().moved(id, &sender.addr);
             return Some(sender.addr.clone());
         }
         self.peers.is_run(&addr, from.start).then_some(addr)
     }
 
     /// Records the current time if a known member leads the meta group.
-    pub(in crate::host) fn record_leader(&mut self, view: &ClusterView, now: u64) {
+    pub(crate) fn record_leader(&mut self, view: &ClusterView, now: u64) {
         let leader = view.group(META_GROUP).and_then(|meta| meta.leader);
         if leader.is_some_and(|leader| view.member(leader).is_some()) {
             self.reachability.led_at = now;
         }
     }
 
-    pub(in crate::host) fn requires_tls(&self) -> bool {
-        self.config.tls.mode == TlsMode::Required
-    }
-
     /// Whether nodes without a local member record are accepted (MEM-2). SEC-4: a removed node still has its
     /// certificate, so when TLS is required, the metadata from a known leader takes precedence.
     fn accepts_unknown_nodes(&self) -> bool {
-        !self.requires_tls() || self.bft.is_some() || self.now() >= self.reachability.led_at + LEADERLESS_MS
-    }
-
-    /// Whether the meta replica is quarantined and `sender` is a member of its group (MEM-2). Such a replica cannot
-    /// read the metadata, yet its rebuild may need the members that only the metadata would have named.
-    fn is_member_in_quarantine(&self, sender: &NodeIdentity) -> bool {
-        let (Some(meta), Some(node)) = (self.groups.get(META_GROUP), sender.id) else {
-            return false;
-        };
-        if self.tamperlock.quarantine(META_GROUP).is_none() || planted("added-members-unknown") {
-            return false;
-        }
-        let members = meta.raft().members();
-        if members.voters().is_empty() {
-            // The tree cannot be opened, and the log has purged the membership.
-            return self.tamperlock.is_reported_voter(META_GROUP, node);
-        }
-        // MEM-1: a copy of the member's data directory has the same id and name.
-        let is_known_addr = self.known_addrs().any(|addr| *addr == sender.addr);
-        members
-            .all()
-            .any(|(_, it)| it.node == node && it.name == sender.name && (is_known_addr || it.addr == sender.addr))
+        !self.io.requires_tls()
+            || self.io.config.cluster.bft_mode
+            || self.io.now() >= self.reachability.led_at + LEADERLESS_MS
     }
 
     /// Returns the name and address of each node without a cluster that has made contact recently.
-    pub(in crate::host) fn waiting_nodes(&self) -> Vec<(String, String)> {
-        if self.cluster.formed().is_none() {
+    pub(crate) fn waiting_nodes(&self) -> Vec<(String, String)> {
+        if self.formed().is_none() {
             return Vec::new();
         }
         let callers = self.callers();
@@ -248,24 +265,23 @@ impl Host {
     }
 
     /// Whether this node's address differs from the recorded one and no leader reaches it (MEM-1).
-    pub(in crate::host) fn has_moved(&self) -> bool {
-        let me = self.cluster.my_id();
-        let mut members = self.cluster.members().iter();
+    pub(crate) fn has_moved(&self, meta: Option<&Replica>) -> bool {
+        let me = self.my_id();
+        let mut members = self.members().iter();
         let local = members.find(|member| Some(member.id) == me);
-        let is_elsewhere = local.is_some_and(|local| local.info.addr != self.cluster.addr());
-        let meta = self.groups.get(META_GROUP);
+        let is_elsewhere = local.is_some_and(|local| local.info.addr != self.addr());
         // The other members wait equally long before they search for this node.
         let is_silent =
             |meta: &Replica| !meta.has_leader_contact() && meta.leader_silence_ms() >= u128::from(SILENT_MS);
-        is_elsewhere && self.cluster.others().next().is_some() && meta.is_some_and(is_silent)
+        is_elsewhere && self.others().next().is_some() && meta.is_some_and(is_silent)
     }
 
     /// Returns the name and address of each member that has moved to an address where it is not searched for (MEM-1).
-    pub(in crate::host) fn moved_members(&self, now: u64) -> Vec<(String, String)> {
-        let own = self.cluster.identity();
-        let has_moved = self.has_moved();
+    pub(crate) fn moved_members(&self, meta: Option<&Replica>, now: u64) -> Vec<(String, String)> {
+        let own = self.identity();
+        let has_moved = self.has_moved(meta);
         let is_lost = |node: &&NodeIdentity| {
-            let mut others = self.cluster.others();
+            let mut others = self.others();
             others
                 .any(|member| member.info.incarnation == node.incarnation && self.reachability.is_lost(member.id, now))
         };
@@ -276,7 +292,7 @@ impl Host {
     }
 
     /// Records an unverified sender, which is then dialled back so that it can learn why its frames are ignored.
-    pub(in crate::host) fn record_caller(&mut self, sender: &NodeIdentity, now: u64) {
+    pub(crate) fn record_caller(&mut self, sender: &NodeIdentity, now: u64) {
         let callers = &mut self.reachability.callers;
         if callers.len() < CALLERS_MAX || callers.contains_key(&sender.addr) {
             callers.insert(sender.addr.clone(), now);
@@ -287,13 +303,11 @@ impl Host {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bootstrap::{IDENTITY, Identity};
-    use crate::host::main_loop::tests::host;
+    use crate::host::main_loop::tests::first_member;
     use crate::members::{Metadata, NodeState};
     use crate::testing::{formed, hello};
     use mareedb_ipc::testing::NodeInProcess;
-    use mareedb_ipc::wire::stable::log::NodeRecord;
-    use mareedb_ipc::wire::{RandomId, encode};
+    use mareedb_ipc::wire::RandomId;
 
     /// The hello of a node of [`formed`].
     fn member(id: u64, start: u128, addr: &str) -> PeerHello {
@@ -307,44 +321,42 @@ mod tests {
     }
 
     /// Returns node1 of a three-node cluster, with `peer` in its `cluster.peers`.
-    fn node1(node: &NodeInProcess, peer: &str) -> Host {
-        let mut host = host(node, "node1");
-        host.config.cluster.peers = vec![peer.to_owned()];
-        let identity = Identity { incarnation: RandomId(1), name: "node1".into(), formed: Some(formed()) };
-        host.start_bootstrap(&[NodeRecord { name: IDENTITY.into(), value: encode(&identity).into() }]);
-        host.find_members(0);
-        host
+    fn node1(node: &NodeInProcess, peer: &str) -> Cluster {
+        let mut cluster = first_member(node).cluster;
+        cluster.reachability.configured = vec![peer.to_owned()];
+        cluster.find_members(0);
+        cluster
     }
 
     /// MEM-1
     #[tokio::test]
     async fn only_the_node_at_a_members_address_counts_as_that_member() {
         let node = NodeInProcess::small("{}");
-        let mut host = node1(&node, "10.9.9.2:7001");
+        let mut cluster = node1(&node, "10.9.9.2:7001");
         let (known, copy) = ("10.0.0.2:7001", "10.9.9.2:7001");
         let (original, cloned) = (member(2, 7, known), member(2, 8, copy));
-        assert_eq!(host.sender_addr(&original), None, "the member has not been dialled yet");
-        host.peers.up(known, original.clone());
-        host.peers.up(copy, cloned.clone());
+        assert_eq!(cluster.sender_addr(&original), None, "the member has not been dialled yet");
+        cluster.peers.up(known, original.clone());
+        cluster.peers.up(copy, cloned.clone());
         for now in [1, 2 * SILENT_MS] {
-            host.find_members(now);
-            assert_eq!(host.sender_addr(&original).as_deref(), Some(known));
-            assert_eq!(host.sender_addr(&cloned), None, "the sender is a clone");
+            cluster.find_members(now);
+            assert_eq!(cluster.sender_addr(&original).as_deref(), Some(known));
+            assert_eq!(cluster.sender_addr(&cloned), None, "the sender is a clone");
         }
-        assert_eq!(host.moved_members(2 * SILENT_MS), [], "the member is at its recorded address");
+        assert_eq!(cluster.moved_members(None, 2 * SILENT_MS), [], "the member is at its recorded address");
         // The member has moved, and `cluster.peers` lists its new address.
-        host.peers.down(known, mareedb_ipc::wire::peer::DownReason::Refused);
-        host.find_members(3 * SILENT_MS);
-        assert_eq!(host.sender_addr(&cloned), None, "the member may still return to its old address");
-        host.find_members(4 * SILENT_MS);
-        assert_eq!(host.sender_addr(&cloned).as_deref(), Some(copy));
-        assert_eq!(host.moved_members(4 * SILENT_MS), [], "the new address is configured");
+        cluster.peers.down(known, mareedb_ipc::wire::peer::DownReason::Refused);
+        cluster.find_members(3 * SILENT_MS);
+        assert_eq!(cluster.sender_addr(&cloned), None, "the member may still return to its old address");
+        cluster.find_members(4 * SILENT_MS);
+        assert_eq!(cluster.sender_addr(&cloned).as_deref(), Some(copy));
+        assert_eq!(cluster.moved_members(None, 4 * SILENT_MS), [], "the new address is configured");
         // `cluster.peers` does not list the new address.
-        host.config.cluster.peers.clear();
-        host.record_caller(&cloned.identity, 4 * SILENT_MS);
-        let moved = host.moved_members(4 * SILENT_MS);
+        cluster.reachability.configured.clear();
+        cluster.record_caller(&cloned.identity, 4 * SILENT_MS);
+        let moved = cluster.moved_members(None, 4 * SILENT_MS);
         assert_eq!(moved, [("node2".to_owned(), copy.to_owned())]);
-        let targets = host.targets(4 * SILENT_MS);
+        let targets = cluster.targets(&[], 4 * SILENT_MS);
         assert!(targets.contains_key(known) && targets.contains_key(copy));
     }
 
@@ -352,50 +364,34 @@ mod tests {
     #[tokio::test]
     async fn node_without_a_record_is_accepted_unless_removed() {
         let node = NodeInProcess::small("{}");
-        let mut host = node1(&node, "10.0.0.2:7001");
+        let mut cluster = node1(&node, "10.0.0.2:7001");
         let newer = member(9, 7, "10.0.0.9:7001");
-        assert_eq!(host.sender_addr(&newer), None);
-        host.record_caller(&newer.identity, 0);
-        assert!(host.targets(0).contains_key("10.0.0.9:7001"));
-        host.peers.up("10.0.0.9:7001", newer.clone());
-        assert!(host.sender_addr(&newer).is_some());
+        assert_eq!(cluster.sender_addr(&newer), None);
+        cluster.record_caller(&newer.identity, 0);
+        assert!(cluster.targets(&[], 0).contains_key("10.0.0.9:7001"));
+        cluster.peers.up("10.0.0.9:7001", newer.clone());
+        assert!(cluster.sender_addr(&newer).is_some());
         let mut metadata = Metadata::initial(&formed());
         let mut record = metadata.nodes[&NodeId(3)].clone();
         record.state = NodeState::Removed;
         metadata.nodes.insert(NodeId(9), record);
-        host.cluster.set_metadata(Some(metadata));
-        assert_eq!(host.sender_addr(&newer), None);
+        cluster.set_metadata(Some(metadata));
+        assert_eq!(cluster.sender_addr(&newer), None);
     }
 
     #[tokio::test]
     async fn unknown_nodes_do_not_displace_members_as_dial_targets() {
         let node = NodeInProcess::small("{}");
-        let mut host = node1(&node, "10.0.0.2:7001");
+        let mut cluster = node1(&node, "10.0.0.2:7001");
         let unknown_node = |number| member(9, 7, &format!("10.1.0.1:{number}")).identity;
         for number in 0..2 * PEERS_MAX {
-            host.record_caller(&unknown_node(number), 0);
+            cluster.record_caller(&unknown_node(number), 0);
         }
-        let targets = host.targets(0);
+        let targets = cluster.targets(&[], 0);
         assert!(targets.len() < PEERS_MAX / 2 && targets.contains_key("10.0.0.2:7001"));
         // A node that makes contact again keeps its slot, and the others expire.
-        host.record_caller(&unknown_node(0), CALLER_MS - 1);
-        host.find_members(CALLER_MS);
-        assert_eq!(host.reachability.callers.keys().collect::<Vec<_>>(), ["10.1.0.1:0"]);
-    }
-
-    /// An added node replays the log from the start, when a different node had a current member's address.
-    #[tokio::test]
-    async fn added_node_ignores_metadata_from_before_it_joined() {
-        let node = NodeInProcess::small("{}");
-        let mut host = node1(&node, "10.0.0.2:7001");
-        let mut metadata = Metadata::initial(&formed());
-        metadata.nodes.remove(&NodeId(1));
-        metadata.nodes.get_mut(&NodeId(2)).unwrap().info.incarnation = RandomId(99);
-        host.metadata_read(Ok(Some(metadata.clone())), 1);
-        assert_eq!(host.cluster.members(), formed().members);
-        let own = Metadata::initial(&formed()).nodes[&NodeId(1)].clone();
-        metadata.nodes.insert(NodeId(1), own);
-        host.metadata_read(Ok(Some(metadata.clone())), 2);
-        assert_eq!(host.cluster.members(), metadata.members());
+        cluster.record_caller(&unknown_node(0), CALLER_MS - 1);
+        cluster.find_members(CALLER_MS);
+        assert_eq!(cluster.reachability.callers.keys().collect::<Vec<_>>(), ["10.1.0.1:0"]);
     }
 }

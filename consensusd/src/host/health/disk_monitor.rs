@@ -1,7 +1,7 @@
 //! Monitors this node's disk through storaged's status page (LIVE-3).
 
-use crate::host::Host;
-use crate::host::timer::Timer;
+use crate::host::io::Io;
+use crate::host::timer::{Schedule, Timer};
 use mareedb_ipc::{Gauge, StatusPageReader};
 
 const CHECK_MS: u64 = 20;
@@ -12,7 +12,7 @@ const STORAGE_DOWN_MS: u64 = 1_500;
 /// A longer gap between two checks means that this process was paused and could not observe storaged.
 const CHECK_GAP_MAX_MS: u64 = 500;
 
-pub(in crate::host) struct DiskMonitor {
+pub(crate) struct DiskMonitor {
     is_stalled: bool,
     stalled_at: Option<u64>,
     is_storage_available: bool,
@@ -38,17 +38,17 @@ impl Default for DiskMonitor {
 }
 
 impl DiskMonitor {
-    pub(in crate::host) fn is_stalled(&self) -> bool {
+    pub(crate) fn is_stalled(&self) -> bool {
         self.is_stalled
     }
 
     /// Whether a vote could be saved immediately.
-    pub(in crate::host) fn is_storage_available(&self) -> bool {
+    pub(super) fn is_storage_available(&self) -> bool {
         self.is_storage_available
     }
 
     /// Reads the status page. Returns whether `is_stalled` and `is_storage_available` changed.
-    fn check(&mut self, status_page: &StatusPageReader, now: u64) -> (bool, bool) {
+    fn read_status_page(&mut self, status_page: &StatusPageReader, now: u64) -> (bool, bool) {
         let is_ready = status_page.get(Gauge::Ready) == 1;
         let beats = status_page.heartbeats();
         // A killed storaged leaves `Ready` set on its status page, so its heartbeat is checked too.
@@ -74,36 +74,33 @@ impl DiskMonitor {
             std::mem::replace(&mut self.is_storage_available, is_available) != is_available,
         )
     }
-}
 
-impl Host {
-    /// Checks the disk. A leader whose disk is stalled transfers leadership and does not campaign until the stall is
-    /// over.
-    pub(in crate::host) fn monitor_disk(&mut self, now: u64) {
-        if !self.disk.check.fires(now, CHECK_MS) {
-            return;
+    /// Checks the disk. Returns whether a stall has started or ended, or `None` if no check is due.
+    pub(crate) fn check_if_due(&mut self, io: &Io, schedule: &mut Schedule, now: u64) -> Option<bool> {
+        if !self.check.fires(now, CHECK_MS) {
+            return None;
         }
-        let (stall_changed, serving_changed) = self.disk.check(&self.storage_status_page, now);
+        let (stall_changed, serving_changed) = self.read_status_page(&io.storage_status_page, now);
         if stall_changed || serving_changed {
             // Prevent leaders from transferring leadership to a node that cannot persist its vote.
-            self.announcer.ping_now();
+            schedule.ping.expire();
         }
         if stall_changed {
-            self.update_candidacy();
-            if self.disk.is_stalled {
+            if self.is_stalled {
                 tracing::warn!("the disk is stalled; giving up leadership until a write completes");
             } else {
                 tracing::info!("the disk is no longer stalled");
             }
         }
-        self.retry_transfer(now);
+        Some(stall_changed)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::main_loop::tests::host;
+    use crate::host::main_loop::tests::first_member;
+    use crate::host::node::Node;
     use mareedb_ipc::Role;
     use mareedb_ipc::testing::NodeInProcess;
 
@@ -112,18 +109,18 @@ mod tests {
     async fn storaged_without_heartbeats_is_unavailable() {
         let node = NodeInProcess::small("{}");
         let storage = node.attach(Role::Storage).status_page();
-        let mut host = host(&node, "node1");
+        let Node { io, mut health, mut schedule, .. } = first_member(&node);
         storage.set(Gauge::Ready, 1);
         for now in (0..5_000).step_by(50) {
             if now < 2_000 {
                 storage.heartbeat();
             }
-            host.monitor_disk(now);
+            health.disk.check_if_due(&io, &mut schedule, now);
             let is_down = now > 1_950 + STORAGE_DOWN_MS;
-            assert_eq!(host.accepts_leadership(), !is_down, "{now}");
+            assert_eq!(health.can_lead(), !is_down, "{now}");
         }
         // This process was paused, and storaged may have been paused with it.
-        host.monitor_disk(9_000);
-        assert!(host.accepts_leadership());
+        health.disk.check_if_due(&io, &mut schedule, 9_000);
+        assert!(health.can_lead());
     }
 }

@@ -1,27 +1,34 @@
 //! Handles calls from gatewayd: proposals, read indexes, tickets and leadership transfers.
 
+use super::{BATCH, Host};
+use crate::gateway_replies::Call;
 use crate::group::Proposal;
-use crate::host::raft::leadership::policy::Drain;
-use crate::host::{BATCH, Host};
+use crate::host::bft::attest::attest;
+use crate::host::io::Drain;
+use crate::host::mode::Mode;
+use crate::host::node::Node;
+use crate::host::raft::no_partitions;
 use crate::rt;
-use mareedb_ipc::RingError;
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
+use mareedb_ipc::wire::stable::members::{MembersAction, MembersRequest};
+use mareedb_ipc::wire::stable::partition::PartitionAction;
+use mareedb_ipc::{Gauge, RingError};
 use std::collections::BTreeMap;
 
 impl Host {
-    pub(in crate::host) fn hello_to_gateway(&self) {
-        self.replies.send(&FromConsensus::Hello { attachment: self.rings.attachment() });
+    pub(super) fn hello_to_gateway(&self) {
+        self.node.io.replies.send(&FromConsensus::Hello { attachment: self.rings.attachment() });
     }
 
     /// Handles a batch of messages from gatewayd. Returns `true` if the ring is drained.
-    pub(in crate::host) fn receive_from_gateway(&mut self) -> Result<bool, RingError> {
+    pub(super) fn receive_from_gateway(&mut self) -> Result<bool, RingError> {
         let mut proposals: BTreeMap<GroupId, Vec<Proposal>> = BTreeMap::new();
         // All proposals of a batch share the arrival time of the first one.
         let mut arrived = None;
         let mut drained = false;
-        let serves = self.recovered_without.is_none();
+        let serves = self.node.cluster.recovered_without().is_none();
         for _ in 0..BATCH {
             let Some(message) = self.rings.next_from_gateway()? else {
                 drained = true;
@@ -33,7 +40,7 @@ impl Host {
                     self.gateway_started();
                 }
                 ToConsensus::Propose { call, group, command, deadline: until } => {
-                    let call = self.replies.call(call);
+                    let call = self.node.io.replies.call(call);
                     if serves && self.accepts_proposals(group) {
                         proposals.entry(group).or_default().push(Proposal {
                             call,
@@ -42,57 +49,56 @@ impl Host {
                             arrived: *arrived.get_or_insert_with(rt::now),
                         });
                     } else {
-                        self.replies.proposed(call, Err(ConsensusError::NotReady));
+                        self.node.io.replies.proposed(call, Err(ConsensusError::NotReady));
                     }
                 }
                 ToConsensus::ReadIndex { call, group } => {
-                    let call = self.replies.call(call);
-                    match self.group_mut(group).filter(|_| serves) {
+                    let call = self.node.io.replies.call(call);
+                    match self.mode.group_mut(group).filter(|_| serves) {
                         Some(group) => group.read_index(call),
-                        None => self.replies.read_index(call, Err(ConsensusError::NotReady)),
+                        None => self.node.io.replies.read_index(call, Err(ConsensusError::NotReady)),
                     }
                 }
                 ToConsensus::Ticket { call, above, follows_clock } => {
-                    let (call, replies, tickets) =
-                        (self.replies.call(call), self.replies.clone(), self.tickets.clone());
-                    let above = if follows_clock { above.max(self.clock.revision()) } else { above };
-                    rt::spawn(async move { replies.ticket(call, tickets.take(above).await) });
+                    let call = self.node.io.replies.call(call);
+                    let above = if follows_clock { above.max(self.node.io.clock.revision()) } else { above };
+                    match &self.mode {
+                        Mode::Raft(raft) => raft.take_ticket(&self.node.io, call, above),
+                        Mode::Bft(_) => self.node.io.replies.ticket(call, Err(ConsensusError::NotReady)),
+                    }
                 }
                 ToConsensus::Close { call, group, revision } => {
-                    let call = self.replies.call(call);
+                    let call = self.node.io.replies.call(call);
                     // Until a partition uses tickets, its next leader could write below the revision.
-                    let uses_tickets = self.partitions.state(group).is_some_and(|state| state.ticket_clock.is_some());
-                    match self.groups.get(group).filter(|_| serves && uses_tickets) {
+                    let uses_tickets = self.mode.raft().is_some_and(|raft| raft.uses_tickets(group));
+                    match self.mode.replica(group).filter(|_| serves && uses_tickets) {
                         Some(replica) => replica.close_revision(call, revision),
-                        None => self.replies.read_index(call, Err(ConsensusError::NotReady)),
+                        None => self.node.io.replies.read_index(call, Err(ConsensusError::NotReady)),
                     }
                 }
                 ToConsensus::Admin { call, request } => {
-                    let result = match request {
-                        AdminRequest::TransferLeadership { to } => self.transfer_leadership(to),
-                        AdminRequest::Drain { drains } => {
-                            self.drain(if drains { Drain::Leaders } else { Drain::Nothing });
-                            Ok(String::new())
-                        }
-                        AdminRequest::Evacuate => {
-                            self.drain(Drain::Replicas);
-                            Ok(String::new())
-                        }
-                    };
-                    self.replies.admin(self.replies.call(call), result);
+                    let result = self.admin_requested(request);
+                    self.node.io.replies.admin(self.node.io.replies.call(call), result);
                 }
                 ToConsensus::Members { call, request } => {
-                    self.members_requested(self.replies.call(call), request);
+                    self.members_requested(self.node.io.replies.call(call), request);
                 }
                 ToConsensus::Chain { call, group, request } => {
-                    self.chain_called(self.replies.call(call), group, request)
+                    let call = self.node.io.replies.call(call);
+                    self.chains().chain_called(call, group, request);
                 }
-                ToConsensus::Attest { call, key, nonce } => self.attest(self.replies.call(call), key, nonce),
-                ToConsensus::Discovered { addrs, other_clusters: elsewhere } => self.nodes_discovered(addrs, elsewhere),
+                ToConsensus::Attest { call, key, nonce } => {
+                    let Node { io, tamperlock, .. } = &self.node;
+                    attest(io, tamperlock, self.mode.validator_mut(), io.replies.call(call), key, nonce);
+                }
+                ToConsensus::Discovered { addrs, other_clusters } => {
+                    self.node.cluster.nodes_discovered(addrs, other_clusters);
+                    self.node.schedule.maintenance.expire();
+                }
             }
         }
         for (group, batch) in proposals {
-            if let Some(group) = self.group_mut(group) {
+            if let Some(group) = self.mode.group_mut(group) {
                 group.propose(batch);
             }
         }
@@ -101,19 +107,59 @@ impl Host {
 
     /// Whether a group accepts proposals. A quarantined replica does not: it produces no outcomes, and transfers
     /// leadership.
-    fn accepts_proposals(&self, group: GroupId) -> bool {
-        self.group(group).is_some() && self.tamperlock.quarantine(group).is_none() && !self.awaits_first_leaf()
+    fn accepts_proposals(&mut self, group: GroupId) -> bool {
+        let Node { cluster, tamperlock, .. } = &self.node;
+        self.mode.group_mut(group).is_some()
+            && tamperlock.quarantine(group).is_none()
+            && !tamperlock.awaits_first_leaf(cluster)
     }
 
     fn gateway_started(&mut self) {
-        self.replies.gateway_started();
-        self.rpc.gateway_restarted();
+        self.node.io.replies.gateway_started();
+        self.node.io.rpc.gateway_restarted();
         // gatewayd may have attached before this process did, and may be waiting for calls that the previous run
         // consumed.
         self.hello_to_gateway();
         self.announcer.forget_sent();
-        self.send_chains_again();
+        self.node.tamperlock.send_chains_again();
         // gatewayd neither dials nor accepts peers until it knows this node's identity.
-        self.send_targets(self.now());
+        self.announcer.send_targets(&self.node.io, &mut self.node.cluster, &self.node.requests, self.node.io.now());
+    }
+
+    fn admin_requested(&mut self, request: AdminRequest) -> Result<String, ConsensusError> {
+        match request {
+            AdminRequest::TransferLeadership { to } => {
+                let raft = self.mode.raft().ok_or(ConsensusError::NotLeader { leader: None })?;
+                return raft.policy(&self.node).transfer_leadership(to);
+            }
+            AdminRequest::Drain { drains } => self.set_drain(if drains { Drain::Leaders } else { Drain::Nothing }),
+            AdminRequest::Evacuate => self.set_drain(Drain::Replicas),
+        }
+        Ok(String::new())
+    }
+
+    /// Drains or undrains this node. A drained node transfers and avoids all leadership until it is undrained or
+    /// restarted.
+    fn set_drain(&mut self, drain: Drain) {
+        self.node.io.status_page.set(Gauge::Draining, drain as u64);
+        self.node.health.clocks.check_now();
+        self.node.schedule.ping.expire();
+        if let Mode::Raft(raft) = &mut self.mode {
+            raft.leadership(&self.node).skip_retry_pause();
+        }
+    }
+
+    fn members_requested(&mut self, call: Call, request: MembersRequest) {
+        match &request.action {
+            // The meta group has lost its majority, so there is no coordinator to evaluate this request.
+            MembersAction::Partition(PartitionAction::Recover { group, lost }) if group.is_meta() => {
+                let result = match &mut self.mode {
+                    Mode::Raft(raft) => raft.recover_meta(&self.node, lost),
+                    Mode::Bft(_) => Err(no_partitions()),
+                };
+                self.node.io.replies.members(call, result.map(|()| Vec::new()));
+            }
+            _ => self.node.requests.add(&self.node.io, &mut self.node.schedule, call, request),
+        }
     }
 }

@@ -1,19 +1,21 @@
 //! Handles connection events and frames from other nodes.
 
+use super::{BATCH, Host};
 use crate::bootstrap::Message;
-use crate::host::{BATCH, Host};
+use crate::host::bft::attest::attest_requested;
+use crate::host::bft::frames::authenticate;
+use crate::host::mode::Mode;
+use crate::host::node::Node;
 use crate::messages::node_report::NodeReport;
 use crate::rpc::frame::{Frame, Request, Response, Route};
-use crate::rt;
-use mareedb_ipc::RingError;
-use mareedb_ipc::planted;
 use mareedb_ipc::wire::peer::{DownReason, PeerChannel, PeerIn};
 use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::{decode, decode_record};
+use mareedb_ipc::{RingError, planted};
 
 impl Host {
     /// Handles a batch of peer messages. Returns `true` if the rings are drained.
-    pub(in crate::host) fn receive_from_peers(&mut self) -> Result<bool, RingError> {
+    pub(super) fn receive_from_peers(&mut self) -> Result<bool, RingError> {
         let mut idle = true;
         for channel in [PeerChannel::Peer, PeerChannel::Bulk] {
             let mut count = 0;
@@ -30,27 +32,35 @@ impl Host {
     }
 
     fn peer_event(&mut self, message: PeerIn, channel: PeerChannel) {
-        let now = self.now();
+        let Node { io, cluster, schedule, .. } = &mut self.node;
         match message {
             PeerIn::Up { addr, peer } => {
                 if channel == PeerChannel::Peer {
-                    self.rpc.peer_up(&addr, &peer);
-                    self.connected(&addr, *peer);
+                    io.rpc.peer_up(&addr, &peer);
+                    cluster.connected(&addr, *peer);
+                    schedule.ping.expire();
+                    schedule.maintenance.expire();
                 } else {
-                    self.rpc.bulk_up(&addr);
+                    io.rpc.bulk_up(&addr);
                 }
                 // Append streams can use either of the two connections.
-                self.resume_replication(&addr);
+                if let Mode::Raft(raft) = &self.mode {
+                    raft.groups().resume_replication(io, &addr);
+                }
             }
             PeerIn::Down { addr, reason } => match channel {
-                PeerChannel::Peer => self.disconnected(&addr, reason),
+                PeerChannel::Peer => {
+                    cluster.disconnected(&addr, reason);
+                    if let (Mode::Raft(raft), DownReason::Refused) = (&mut self.mode, reason) {
+                        raft.connection_refused(&self.node, &addr);
+                    }
+                }
                 // The peer connection may still be up.
-                PeerChannel::Bulk => self.rpc.bulk_down(&addr),
+                PeerChannel::Bulk => io.rpc.bulk_down(&addr),
             },
-            PeerIn::Unsent { addr } => self.rpc.fail_calls(&addr, channel),
+            PeerIn::Unsent { addr } => io.rpc.fail_calls(&addr, channel),
             PeerIn::Frame { from, frame } => match decode_record::<Frame>(&frame) {
-                Ok(frame) if self.bft.is_some() => self.bft_frame_received(&from, frame, now),
-                Ok(frame) => self.frame_received(&from, self.sender_addr(&from), frame, now),
+                Ok(frame) => self.admit_frame(&from, frame),
                 Err(error) => {
                     tracing::warn!(peer = from.identity.name, %error, "dropping a malformed frame");
                 }
@@ -58,55 +68,38 @@ impl Host {
         }
     }
 
-    fn connected(&mut self, addr: &str, peer: PeerHello) {
-        tracing::info!(addr, peer = peer.identity.name, "connected");
-        self.cluster.connected(addr, &peer.identity);
-        // A different node at a member's address does not mean that the member is back.
-        if self.cluster.is_member(&peer.identity) || self.cluster.formed().is_none() {
-            self.rpc.down_nodes().frame_received(addr);
-        }
-        self.peers.up(addr, peer);
-        self.announcer.ping_now();
-        self.maintenance.expire();
-    }
-
-    fn disconnected(&mut self, addr: &str, reason: DownReason) {
-        // Log an outage once, whatever its length and causes, but log again if the peer starts or stops rejecting us.
-        let before = self.peers.down_reason(addr);
-        let rejects = |reason| matches!(reason, DownReason::Rejected | DownReason::Recovered);
-        if before.is_none_or(|before| rejects(before) != rejects(reason)) {
-            tracing::info!(addr, ?reason, "not connected");
-        }
-        // In BFT mode there is no recovery, and any node could claim one.
-        if reason == DownReason::Recovered && self.recovered_without.is_none() && self.bft.is_none() {
-            tracing::warn!(by = addr, "the cluster was recovered without this node, which no longer serves requests");
-            self.recovered_without = Some(addr.to_owned());
-            self.cluster_was_recovered(addr);
-        }
-        self.peers.down(addr, reason);
-        self.rpc.peer_down(addr);
-        if reason == DownReason::Refused {
-            self.rpc.down_nodes().connection_refused(addr);
-            self.leader_down(addr);
-            for replica in self.groups.all() {
-                replica.suspect(addr);
+    /// Verifies a frame's sender by the rules of the consensus mode, and then handles the frame.
+    fn admit_frame(&mut self, from: &PeerHello, frame: Frame) {
+        let Node { io, cluster, tamperlock, .. } = &mut self.node;
+        let now = io.now();
+        let admitted = match (&mut self.mode, frame) {
+            (Mode::Raft(raft), frame) => {
+                let is_member = || tamperlock.is_member_in_quarantine(cluster, raft.groups(), &from.identity);
+                Some((cluster.sender_addr_with(from, is_member), frame))
             }
+            (Mode::Bft(bft), Frame::Founding(signed)) => return bft.on_genesis_message(&mut self.node, *signed),
+            (Mode::Bft(_), frame) => authenticate(io, cluster, from, frame, now),
+        };
+        if let Some((member, frame)) = admitted {
+            self.frame_received(from, member, frame, now);
         }
     }
 
     /// Handles a frame. `member` is the sender's address, or `None` if the sender is not a verified member.
-    pub(in crate::host) fn frame_received(&mut self, from: &PeerHello, member: Option<String>, frame: Frame, now: u64) {
+    fn frame_received(&mut self, from: &PeerHello, member: Option<String>, frame: Frame, now: u64) {
+        let Node { io, cluster, health, .. } = &mut self.node;
+        let is_bft = matches!(self.mode, Mode::Bft(_));
         let is_member = member.is_some();
         let addr = member.as_deref().unwrap_or(&from.identity.addr);
         // Until the cluster is formed, every sender is accepted and shown with the identity that it presents.
-        if is_member || self.cluster.formed().is_none() {
-            self.peers.frame_received(addr, from, now);
-            self.rpc.down_nodes().frame_received(addr);
+        if is_member || cluster.formed().is_none() {
+            cluster.peers.frame_received(addr, from, now);
+            io.rpc.down_nodes().frame_received(addr);
         } else {
-            self.record_caller(&from.identity, now);
+            cluster.record_caller(&from.identity, now);
         }
         if is_member {
-            self.rpc.frame_received(addr);
+            io.rpc.frame_received(addr);
         }
         match frame {
             // These frames are accepted only from members.
@@ -119,72 +112,74 @@ impl Host {
             | Frame::Bft(_)
                 if !is_member => {}
             // SEC-4: when TLS is required, responses are accepted only from members.
-            Frame::Response { .. } if !is_member && self.requires_tls() => {}
+            Frame::Response { .. } if !is_member && io.requires_tls() => {}
             Frame::Founding(_) | Frame::Authenticated { .. } => {}
-            Frame::Bft(message) => self.on_bft_message(from, message, now),
-            Frame::Ping { run, report } => {
-                self.rpc.set_run(addr, run);
-                if let Some(report) = report {
-                    self.peers.set_report(report.term, report.lags, now);
+            Frame::Bft(message) => {
+                if let (Some(node), Some(validator)) = (from.identity.id, self.mode.validator_mut()) {
+                    validator.on_message(node, message, now);
                 }
             }
-            Frame::DiskStalled => self.peers.set_disk_stalled(addr, now),
+            Frame::Ping { run, report } => {
+                io.rpc.set_run(addr, run);
+                if let Some(report) = report {
+                    cluster.peers.set_report(report.term, report.lags, now);
+                }
+            }
+            Frame::DiskStalled => cluster.peers.set_disk_stalled(addr, now),
             Frame::Clock { wall_ms, echo: back, ahead } => {
-                self.clocks.received(addr, wall_ms, back, now);
-                self.peers.set_clock_ahead(addr, ahead);
+                health.clocks.received(addr, wall_ms, back, now);
+                cluster.peers.set_clock_ahead(addr, ahead);
             }
             Frame::Limits { leadership, command_bytes } => {
-                self.peers.set_declines_leadership(addr, !leadership);
-                let limit = self.rpc.command_limit();
+                cluster.peers.set_declines_leadership(addr, !leadership);
+                let limit = io.rpc.command_limit();
                 limit.set_member_limit(addr, &from.identity.name, command_bytes);
             }
             // A node that is being added may report too, if it is reachable at its advertised address.
             Frame::Report(bytes) => match NodeReport::decode(&bytes) {
-                Ok(report) if is_member || self.peers.is_run(addr, from.start) => {
-                    self.peers.set_node_report(addr, report, now);
+                Ok(report) if is_member || cluster.peers.is_run(addr, from.start) => {
+                    cluster.peers.set_node_report(addr, report, now);
                 }
                 Ok(_) => {}
                 Err(error) => tracing::warn!(addr, %error, "dropping a malformed node report"),
             },
             Frame::PartitionReports(bytes) => {
-                if let Some(node) = from.identity.id.filter(|_| self.bft.is_none()) {
-                    self.partition_reports_received(node, &bytes, now);
+                if let (Some(node), Mode::Raft(raft)) = (from.identity.id, &mut self.mode) {
+                    raft.reports(&mut self.node).received(node, &bytes, now);
                 }
             }
             Frame::Chain(bytes) => {
                 if let Some(node) = from.identity.id {
-                    self.chain_reported((node, addr), &bytes, now);
+                    self.chains().chain_reported((node, addr), &bytes, now);
                 }
             }
-            Frame::Bootstrap(_) if self.bft.is_some() => self.other_mode_message_received(&from.identity, now),
-            Frame::BftBootstrap(_) if self.bft.is_none() => self.other_mode_message_received(&from.identity, now),
+            Frame::Bootstrap(_) if is_bft => cluster.other_mode_message_received(&from.identity, now),
+            Frame::BftBootstrap(_) if !is_bft => cluster.other_mode_message_received(&from.identity, now),
             Frame::Bootstrap(bytes) | Frame::BftBootstrap(bytes) => match decode::<Message>(&bytes) {
-                Ok(message) => {
-                    self.bootstrap_message(&from.identity, is_member, message, now);
-                }
+                Ok(message) => cluster.bootstrap_message(&from.identity, is_member, message, now),
                 Err(_) => tracing::warn!(addr, "dropping a malformed bootstrap message"),
             },
             Frame::Request { route, call, request } => {
                 self.request_received(from, member.as_deref(), route, call, request)
             }
-            Frame::Response { route, call, response } => self.rpc.response_received(route, call, response),
+            Frame::Response { route, call, response } => io.rpc.response_received(route, call, response),
         }
     }
 
     fn request_received(&mut self, from: &PeerHello, member: Option<&str>, route: Route, call: u64, request: Request) {
+        let Node { io, cluster, tamperlock, .. } = &mut self.node;
         // FORM-2: the cluster in the sender's hello must match as well as the one in the frame.
-        let cluster = from.identity.cluster;
-        let is_foreign = cluster.is_some_and(|cluster| cluster != route.cluster) && !planted("any-cluster");
-        let is_accepted = !is_foreign && self.recovered_without.is_none();
+        let is_foreign = from.identity.cluster.is_some_and(|id| id != route.cluster) && !planted("any-cluster");
+        let is_accepted = !is_foreign && cluster.recovered_without().is_none();
         if let (Request::Chain(request), Some(addr), true) = (&request, member, is_accepted) {
-            return self.chain_requested(addr, route, call, request.clone());
+            return self.chains().chain_requested(addr, route, call, request.clone());
         }
         if let (Request::Attest(query), Some(addr), true) = (&request, member, is_accepted) {
-            return self.attest_requested(addr, route, call, query.clone());
+            return attest_requested(io, tamperlock, self.mode.validator_mut(), addr, route, call, query.clone());
         }
-        let reason = match (self.groups.get(route.group), member) {
+        let reason = match (self.mode.replica(route.group), member) {
             // This denies a quorum to nodes that have not learned of the recovery yet.
-            _ if self.recovered_without.is_some() => "the cluster was recovered without these nodes",
+            _ if cluster.recovered_without().is_some() => "the cluster was recovered without these nodes",
             (Some(replica), Some(addr)) if !is_foreign => {
                 replica.on_request(from, addr, route, call, request);
                 return;
@@ -195,21 +190,6 @@ impl Host {
         };
         let addr = member.unwrap_or(&from.identity.addr);
         let rejection = Frame::Response { route: route.reversed(), call, response: Response::Rejected(reason.into()) };
-        self.rpc.send(addr, &rejection);
-    }
-
-    /// Resets the replication backoff for a peer that is reachable again.
-    fn resume_replication(&self, addr: &str) {
-        for replica in self.groups.led() {
-            let members = replica.raft().members();
-            let followers = members.all().filter(|(_, location)| self.rpc.addresses().resolve(location) == addr);
-            let followers = followers.map(|(id, _)| id).collect();
-            let raft = replica.raft().clone();
-            rt::spawn(async move {
-                if let Err(error) = raft.reset_backoff(followers).await {
-                    tracing::debug!(%error, "failed to reset the replication backoff");
-                }
-            });
-        }
+        io.rpc.send(addr, &rejection);
     }
 }

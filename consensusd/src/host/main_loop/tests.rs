@@ -1,7 +1,7 @@
 //! Main loop tests, which hold the opposite ends of its rings.
 
+use super::*;
 use crate::bootstrap::{IDENTITY, Identity};
-use crate::host::*;
 use crate::testing::{self, END};
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::stable::log::NodeRecord;
@@ -14,7 +14,7 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Creates the host for a node with the given name.
-pub(in crate::host) fn host(node: &NodeInProcess, name: &str) -> Host {
+fn host(node: &NodeInProcess, name: &str) -> Host {
     let mut inheritance = node.attach(Role::Consensus);
     let channels = Channels::take(&mut inheritance);
     Host::new(
@@ -28,15 +28,35 @@ pub(in crate::host) fn host(node: &NodeInProcess, name: &str) -> Host {
     )
 }
 
+/// Returns the parts of node1 of a formed three-node cluster.
+pub(crate) fn first_member(node: &NodeInProcess) -> Node {
+    let mut host = host(node, "node1");
+    let identity = Identity { incarnation: RandomId(1), name: "node1".into(), formed: Some(testing::formed()) };
+    host.start_bootstrap(&[NodeRecord { name: IDENTITY.into(), value: encode(&identity).into() }]);
+    host.node
+}
+
+#[tokio::test]
+async fn stopping_node_notifies_peers_immediately() {
+    let node = NodeInProcess::small("{}");
+    let mut host = host(&node, "node1");
+    assert!(host.accepts_leadership());
+    host.node.schedule.ping.start(0, PING_MS);
+    assert!(!host.node.schedule.ping.is_due(1));
+    assert!(!host.leave(), "the node leads no group");
+    assert!(!host.accepts_leadership());
+    assert!(host.node.schedule.ping.is_due(1));
+}
+
 #[tokio::test]
 async fn a_reported_command_limit_outlives_consensusd() {
     let node = NodeInProcess::small("{}");
     let first = host(&node, "node1");
-    let limit = first.rpc.command_limit();
+    let limit = first.node.io.rpc.command_limit();
     limit.set_member_limit("b", "node2", 1000);
     drop(first);
     let second = host(&node, "node1");
-    let largest = second.rpc.command_limit().effective();
+    let largest = second.node.io.rpc.command_limit().effective();
     assert_eq!(largest.rejection_reason(1000), None);
     assert!(largest.rejection_reason(1001).is_some());
 }

@@ -3,8 +3,11 @@
 
 use crate::bootstrap::{Bootstrap, PARTITIONS};
 use crate::gateway_replies::Call;
-use crate::host::Host;
-use crate::host::events::Event;
+use crate::host::cluster::Cluster;
+use crate::host::events::RaftEvent;
+use crate::host::groups::Groups;
+use crate::host::io::Io;
+use crate::host::timer::Schedule;
 use crate::members::Metadata;
 use crate::replica::Replica;
 use crate::rt::sleep;
@@ -16,6 +19,7 @@ use mareedb_ipc::wire::stable::forwarded::{Query, ReadRequest};
 use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::stable::members::POLICY_RECORD_KEY;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
+use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{META_GROUP, NodeId, encode};
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,35 +28,8 @@ use std::time::Duration;
 const FIRST_AFTER_RECOVERY: NodeId = NodeId(1_000);
 /// Maximum size of one read response.
 const PAGE_BYTES: u32 = 256 << 10;
-
-#[derive(Default)]
-pub(in crate::host) struct MetadataSync {
-    /// The meta group's applied index when the metadata was read, or `None` if it has not been read.
-    read_at: Option<u64>,
-    /// Whether any read has succeeded. Unlike `read_at`, a write does not reset this.
-    was_read: bool,
-    is_reading: bool,
-    is_writing: bool,
-}
-
-impl MetadataSync {
-    pub(in crate::host) fn read_at(&self) -> Option<u64> {
-        self.read_at
-    }
-
-    pub(in crate::host) fn was_read(&self) -> bool {
-        self.was_read
-    }
-
-    pub(in crate::host) fn is_writing(&self) -> bool {
-        self.is_writing
-    }
-
-    /// Whether the metadata was read after entry `index` was applied.
-    pub(in crate::host) fn is_current_at(&self, index: u64) -> bool {
-        self.read_at.is_some_and(|read_at| read_at >= index)
-    }
-}
+/// Delay after a failed write, for example one that had no quorum.
+const WRITE_PAUSE: Duration = Duration::from_millis(50);
 
 /// Reads all metadata records at a single revision. Waits for index `applied`, because a restarted storaged may briefly
 /// be behind.
@@ -89,103 +66,142 @@ async fn read_metadata(link: Arc<LogLink>, applied: u64) -> Result<Option<Metada
     Metadata::read(pairs).map_err(|error| error.to_string())
 }
 
-/// Delay after a failed write, for example one that had no quorum.
-const WRITE_PAUSE: Duration = Duration::from_millis(50);
+#[derive(Default)]
+pub(crate) struct MetadataSync {
+    /// The meta group's applied index when the metadata was read, or `None` if it has not been read.
+    read_at: Option<u64>,
+    /// Whether any read has succeeded. Unlike `read_at`, a write does not reset this.
+    was_read: bool,
+    is_reading: bool,
+    is_writing: bool,
+}
 
-impl Host {
+impl MetadataSync {
+    pub(super) fn read_at(&self) -> Option<u64> {
+        self.read_at
+    }
+
+    pub(super) fn is_writing(&self) -> bool {
+        self.is_writing
+    }
+
+    /// Whether the metadata was read after entry `index` was applied.
+    pub(super) fn is_current_at(&self, index: u64) -> bool {
+        self.read_at.is_some_and(|read_at| read_at >= index)
+    }
+
+    /// Shows in `view` whether the metadata is absent or has just not been read.
+    pub(crate) fn complete_view(&self, view: &mut ClusterView) {
+        if self.read_at.is_some() {
+            // The metadata has been read, so a missing policy means that no records exist yet.
+            view.access.get_or_insert_default();
+        }
+        // A cluster of release 0.1 has no records, whereas an added node has yet to receive them.
+        view.has_metadata |= self.was_read && !view.is_missing_data;
+    }
+
     /// Reloads the metadata if the meta group has applied entries since the last read.
-    pub(in crate::host) fn refresh_metadata(&mut self) {
-        let meta = self.groups.get(META_GROUP);
+    pub(super) fn refresh(&mut self, io: &Io, groups: &Groups) {
+        let meta = groups.get(META_GROUP);
         // Right after a restart, Raft's own state has no applied entry.
         let Some(applied) = meta.and_then(Replica::applied) else {
             return;
         };
         let applied = applied.index;
-        if self.metadata.is_reading || Some(applied) <= self.metadata.read_at {
+        if self.is_reading || Some(applied) <= self.read_at {
             return;
         }
-        self.metadata.is_reading = true;
-        let link = self.link.clone();
-        self.events.spawn(async move {
+        self.is_reading = true;
+        let link = io.link.clone();
+        io.events.spawn(async move {
             let metadata = read_metadata(link, applied).await;
-            Event::MetadataRead { metadata, applied }
+            RaftEvent::MetadataRead { metadata, applied }
         });
     }
 
-    pub(in crate::host) fn metadata_read(&mut self, metadata: Result<Option<Metadata>, String>, applied: u64) {
-        self.metadata.is_reading = false;
-        match metadata {
-            Ok(metadata) => {
-                self.metadata.read_at = Some(applied);
-                self.metadata.was_read = true;
-                if metadata.is_none() {
-                    self.write_initial_metadata();
-                }
-                // An added node replays the log from the start, when other nodes were members, possibly at the same
-                // addresses.
-                let me = self.cluster.my_id();
-                let metadata = metadata.filter(|metadata| me.is_none_or(|me| metadata.nodes.contains_key(&me)));
-                let members = |metadata: Option<&Metadata>| metadata.map(|metadata| metadata.nodes.clone());
-                let have_members_changed = members(metadata.as_ref()) != members(self.cluster.metadata());
-                self.groups.set_have_records(metadata.as_ref().is_some_and(Metadata::has_native_records));
-                let groups = |metadata: Option<&Metadata>| -> Vec<_> {
-                    metadata
-                        .iter()
-                        .flat_map(|metadata| &metadata.partitions)
-                        .filter(|(_, record)| !record.is_pending)
-                        .map(|(group, _)| *group)
-                        .collect()
-                };
-                let partitions = groups(metadata.as_ref());
-                if partitions != groups(self.cluster.metadata()) {
-                    self.save_record(NodeRecord { name: PARTITIONS.into(), value: encode(&partitions).into() });
-                }
-                if self.cluster.set_metadata(metadata) {
-                    self.maintenance.expire();
-                    self.announcer.build_now();
-                    self.partitions.check_now();
-                    self.update_etcd_rules();
-                }
-                if have_members_changed {
-                    self.save_members();
-                    self.forget_addresses();
-                    // Let all nodes show the new members and their lag immediately.
-                    self.announcer.ping_now();
-                }
-                self.save_level();
-                self.reconcile_now();
-            }
-            // A restarting replica briefly serves no reads.
-            Err(reason) => tracing::debug!(reason, "failed to read the cluster metadata"),
+    /// Handles the result of a read, and returns whether the metadata has changed.
+    pub(super) fn read_finished(
+        &mut self,
+        io: &Io,
+        cluster: &mut Cluster,
+        groups: &mut Groups,
+        schedule: &mut Schedule,
+        metadata: Result<Option<Metadata>, String>,
+        applied: u64,
+    ) -> bool {
+        self.is_reading = false;
+        // A restarting replica briefly serves no reads.
+        let Ok(metadata) =
+            metadata.inspect_err(|reason| tracing::debug!(reason, "failed to read the cluster metadata"))
+        else {
+            return false;
+        };
+        self.read_at = Some(applied);
+        self.was_read = true;
+        if metadata.is_none() {
+            self.write_initial_metadata(io, cluster, groups);
         }
+        // An added node replays the log from the start, when other nodes were members, possibly at the same
+        // addresses.
+        let me = cluster.my_id();
+        let metadata = metadata.filter(|metadata| me.is_none_or(|me| metadata.nodes.contains_key(&me)));
+        let members = |metadata: Option<&Metadata>| metadata.map(|metadata| metadata.nodes.clone());
+        let have_members_changed = members(metadata.as_ref()) != members(cluster.metadata());
+        groups.set_have_records(metadata.as_ref().is_some_and(Metadata::has_native_records));
+        let partitions_of = |metadata: Option<&Metadata>| -> Vec<_> {
+            metadata
+                .iter()
+                .flat_map(|metadata| &metadata.partitions)
+                .filter(|(_, record)| !record.is_pending)
+                .map(|(group, _)| *group)
+                .collect()
+        };
+        let partitions = partitions_of(metadata.as_ref());
+        if partitions != partitions_of(cluster.metadata()) {
+            io.save_record(NodeRecord { name: PARTITIONS.into(), value: encode(&partitions).into() });
+        }
+        let has_changed = cluster.set_metadata(metadata);
+        if has_changed {
+            schedule.maintenance.expire();
+            schedule.view.expire();
+        }
+        if have_members_changed {
+            cluster.save_members();
+            cluster.forget_addresses();
+            // Let all nodes show the new members and their lag immediately.
+            schedule.ping.expire();
+        }
+        cluster.save_level();
+        schedule.reconcile.expire();
+        has_changed
     }
 
     /// Writes the initial metadata if this node leads. Release 0.1 nodes apply the records without interpreting them.
-    fn write_initial_metadata(&mut self) {
-        let meta = self.groups.get(META_GROUP);
+    fn write_initial_metadata(&mut self, io: &Io, cluster: &Cluster, groups: &Groups) {
+        let meta = groups.get(META_GROUP);
         let leads = meta.filter(|meta| meta.raft().leading_term().is_some());
-        if let (Some(_), Some(formed)) = (leads, self.cluster.formed()) {
+        if let (Some(_), Some(formed)) = (leads, cluster.formed()) {
             let mut metadata = Metadata::initial(formed);
-            let bootstrap = self.cluster.bootstrap();
+            let bootstrap = cluster.bootstrap();
             if bootstrap.and_then(Bootstrap::recovered_from).is_some() {
                 // RAFT-5: `formed` lists only this node, but its logs may still refer to the lost members.
                 metadata.cluster.next_node = metadata.cluster.next_node.max(FIRST_AFTER_RECOVERY);
             }
             let txn = metadata.initial_write();
-            self.write_metadata(txn, None);
+            self.write(io, groups, txn, None);
         }
     }
 
     /// Writes metadata unless a write is already in progress. `call` is the request that caused the write, if any.
-    pub(in crate::host) fn write_metadata(&mut self, txn: Txn, call: Option<Call>) {
-        let Some(meta) = self.groups.get(META_GROUP) else {
+    pub(super) fn write(&mut self, io: &Io, groups: &Groups, txn: Txn, call: Option<Call>) {
+        let Some(meta) = groups.get(META_GROUP) else {
             return;
         };
-        if std::mem::replace(&mut self.metadata.is_writing, true) {
+        if std::mem::replace(&mut self.is_writing, true) {
             return;
         }
         let proposals = meta.proposals().clone();
-        self.events.spawn(async move {
+        io.events.spawn(async move {
             let written = proposals.write(txn).await;
             // Also back off after a failed comparison. If this node reads wrong metadata, the next one fails too.
             if written != Ok(true) {
@@ -193,26 +209,42 @@ impl Host {
                 sleep(WRITE_PAUSE).await;
             }
             let call = call.filter(|_| written == Ok(true));
-            Event::MetadataWritten(call)
+            RaftEvent::MetadataWritten(call)
         });
     }
 
-    /// Handles the end of a metadata write. `call` is the request whose change was written, if any.
-    pub(in crate::host) fn metadata_written(&mut self, call: Option<Call>) {
-        self.metadata.is_writing = false;
-        if let Some(call) = call {
-            self.request_written(call);
-        }
+    /// Handles the end of a metadata write.
+    pub(super) fn write_finished(&mut self, io: &Io, groups: &Groups) {
+        self.is_writing = false;
         // Whatever the result, reload the metadata. The initial records are written again if there are still none.
-        self.metadata.read_at = None;
-        self.refresh_metadata();
+        self.read_at = None;
+        self.refresh(io, groups);
     }
+}
 
-    /// MEM-6: records the next format level in the data directory before any log uses it.
-    pub(in crate::host) fn save_level(&mut self) {
-        let Some(level) = self.cluster.metadata().map(|metadata| metadata.cluster.next_level) else {
-            return;
-        };
-        self.save_in_bootstrap(|bootstrap| bootstrap.save_level(level));
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::main_loop::tests::first_member;
+    use crate::host::node::Node;
+    use crate::testing::formed;
+    use mareedb_ipc::testing::NodeInProcess;
+    use mareedb_ipc::wire::RandomId;
+
+    /// An added node replays the log from the start, when a different node had a current member's address.
+    #[tokio::test]
+    async fn added_node_ignores_metadata_from_before_it_joined() {
+        let node = NodeInProcess::small("{}");
+        let Node { io, mut cluster, mut schedule, .. } = first_member(&node);
+        let (mut sync, mut groups) = (MetadataSync::default(), Groups::default());
+        let mut metadata = Metadata::initial(&formed());
+        metadata.nodes.remove(&NodeId(1));
+        metadata.nodes.get_mut(&NodeId(2)).unwrap().info.incarnation = RandomId(99);
+        sync.read_finished(&io, &mut cluster, &mut groups, &mut schedule, Ok(Some(metadata.clone())), 1);
+        assert_eq!(cluster.members(), formed().members);
+        let own = Metadata::initial(&formed()).nodes[&NodeId(1)].clone();
+        metadata.nodes.insert(NodeId(1), own);
+        sync.read_finished(&io, &mut cluster, &mut groups, &mut schedule, Ok(Some(metadata.clone())), 2);
+        assert_eq!(cluster.members(), metadata.members());
     }
 }

@@ -1,17 +1,25 @@
 //! Manages which replicas this node hosts. It starts the ones that storaged holds, creates the ones that the metadata
 //! assigns to it, and drops the ones that are no longer assigned.
 
+use super::partitions::PartitionStates;
+use super::partitions::etcd::etcd_rules;
+use super::partitions::recovery::is_sole_survivor;
+use super::partitions::survivors::Takeovers;
 use crate::bootstrap::Bootstrap;
-use crate::host::Host;
-use crate::host::events::Event;
-use crate::members::{InitialCluster, PartitionRecord};
+use crate::host::cluster::Cluster;
+use crate::host::events::RaftEvent;
+use crate::host::groups::Groups;
+use crate::host::io::Io;
+use crate::host::stored::StoredState;
+use crate::host::tamperlock::TamperLock;
+use crate::members::{EtcdRecord, InitialCluster, PartitionRecord};
 use crate::replica::Replica;
 use crate::replica::start::{Start, has_no_log, start_replica};
 use crate::rt;
 use mareedb_ipc::wire::gateway::FromConsensus;
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::storage::ToStorage;
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, ReplicaId};
+use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, ReplicaId};
 use mareedb_ipc::{Gauge, planted};
 use std::time::Duration;
 
@@ -20,10 +28,21 @@ const PARENT_MS: u64 = 10_000;
 /// Delay after a failed clone, for example on a full disk.
 const CLONE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-impl Host {
+/// Starts and drops this node's replicas.
+pub(crate) struct PlacementHandler<'a> {
+    pub io: &'a Io,
+    pub cluster: &'a Cluster,
+    pub states: &'a PartitionStates,
+    pub takeovers: &'a Takeovers,
+    pub groups: &'a mut Groups,
+    pub stored: &'a mut StoredState,
+    pub tamperlock: &'a mut TamperLock,
+}
+
+impl PlacementHandler<'_> {
     /// Starts and drops replicas as needed, once the cluster is formed and storaged has reported its state.
-    pub(in crate::host) fn start_replicas(&mut self, now: u64) {
-        let (None, Some(me), true) = (&self.bft, self.cluster.my_id(), self.recovery.is_done()) else {
+    pub(super) fn start_replicas(&mut self, now: u64) {
+        let (Some(me), true) = (self.cluster.my_id(), self.stored.is_known()) else {
             return;
         };
         if self.groups.registered(META_GROUP).is_none() {
@@ -33,11 +52,11 @@ impl Host {
         let first = InitialCluster::replica(FIRST_DATA_GROUP, me);
         // An added node learns from the metadata whether it should host the first partition.
         let has_first = !self.groups.have_records() && (is_initial_member || self.cluster.metadata().is_some());
-        if has_first && self.groups.registered(FIRST_DATA_GROUP).is_none() && !self.recovery.is_dropped(first) {
+        if has_first && self.groups.registered(FIRST_DATA_GROUP).is_none() && !self.stored.is_dropped(first) {
             self.register_and_start_replica(FIRST_DATA_GROUP, first, None);
         }
-        self.start_takeovers();
-        if self.is_sole_survivor() {
+        self.takeovers.start(self.io, self.cluster, self.groups);
+        if is_sole_survivor(self.cluster, self.groups) {
             for (child, parent) in self.uncloned_children() {
                 self.register_and_start_replica(child, InitialCluster::replica(child, me), Some(parent));
             }
@@ -45,7 +64,7 @@ impl Host {
             let has_others =
                 |replica: &&Replica| replica.raft().members().voters().into_iter().any(|voter| voter != replica.id());
             let waiting: Vec<GroupId> = self.groups.all().filter(has_others).map(Replica::group).collect();
-            waiting.into_iter().for_each(|group| self.restart_group(group));
+            waiting.into_iter().for_each(|group| self.groups.restart(self.io, group));
         }
         let Some(metadata) = self.cluster.metadata() else {
             return;
@@ -55,15 +74,15 @@ impl Host {
             let registered = self.groups.registered(*group);
             let held = registered
                 .or(self.groups.failed_clone(*group))
-                .or_else(|| self.recovery.stored(*group).map(|state| state.replica));
+                .or_else(|| self.stored.get(*group).map(|state| state.replica));
             match (held, record.on(me)) {
                 (Some(held), _) if metadata.has_dropped(*group, held) => dropped.push((*group, held)),
                 (_, Some(own))
                     if registered.is_none()
                         && held.is_none_or(|held| held == own.id)
-                        && !self.recovery.is_dropped(own.id) =>
+                        && !self.stored.is_dropped(own.id) =>
                 {
-                    new.push((*group, own.id, record.clone()));
+                    new.push((*group, own.id, record));
                 }
                 _ => {}
             }
@@ -72,27 +91,27 @@ impl Host {
             self.drop_replica(group, replica);
         }
         for (group, replica, record) in new {
-            self.create_replica(group, replica, &record, (me, now));
+            self.create_replica(group, replica, record, (me, now));
         }
     }
 
     fn start_stored_replicas(&mut self, me: NodeId, now: u64) {
         let first = InitialCluster::replica(FIRST_DATA_GROUP, me);
-        let is_new = self.recovery.stored(FIRST_DATA_GROUP).is_none() && !self.recovery.is_dropped(first);
+        let is_new = self.stored.get(FIRST_DATA_GROUP).is_none() && !self.stored.is_dropped(first);
         if is_new && self.cluster.bootstrap().is_some_and(Bootstrap::is_initial_member) {
             self.tamperlock.await_first_leaf(now);
         }
         // A replica without a log may still be cloned from its parent.
         let stored = self
-            .recovery
-            .all_stored()
+            .stored
+            .all()
             .filter(|state| state.group != META_GROUP && (state.replica == first || !has_no_log(state)));
         let stored: Vec<_> = stored.map(|state| (state.group, state.replica)).collect();
         for (group, replica) in [(META_GROUP, InitialCluster::replica(META_GROUP, me))].into_iter().chain(stored) {
             self.register_and_start_replica(group, replica, None);
             self.groups.require(group);
         }
-        self.replies.send(&FromConsensus::ChainsRetained(self.group_ids()));
+        self.io.replies.send(&FromConsensus::ChainsRetained(self.groups.ids()));
     }
 
     /// Creates an assigned replica, by cloning its parent if possible and otherwise empty. PART-3: an empty replica is
@@ -104,7 +123,7 @@ impl Host {
         record: &PartitionRecord,
         (me, now): (NodeId, u64),
     ) {
-        let state = record.parent.and_then(|parent| self.partitions.state(parent));
+        let state = record.parent.and_then(|parent| self.states.get(&parent));
         if state.is_some_and(|state| state.cloneable_children.contains(&group)) {
             return self.register_and_start_replica(group, replica, record.parent);
         }
@@ -118,7 +137,7 @@ impl Host {
         let has_finished = state.is_some_and(|state| state.last_split == Some((group, None)) && !state.is_splitting);
         let is_held = !record.is_pending || (has_finished && !planted("finished-split-ignored"));
         if !(is_held || group.is_etcd())
-            || self.is_sole_survivor()
+            || is_sole_survivor(self.cluster, self.groups)
             || (may_be_cloned && self.groups.waited_ms(group, now) < PARENT_MS)
         {
             return;
@@ -133,9 +152,9 @@ impl Host {
     }
 
     /// Starts a registered replica from the state that storaged last reported.
-    pub(in crate::host) fn start_replica(&self, group: GroupId, parent: Option<GroupId>) {
+    pub(crate) fn start_replica(&self, group: GroupId, parent: Option<GroupId>) {
         let (Some(bootstrap), Some(generation), Some(replica)) =
-            (self.cluster.bootstrap(), self.recovery.generation(), self.groups.registered(group))
+            (self.cluster.bootstrap(), self.stored.generation(), self.groups.registered(group))
         else {
             return;
         };
@@ -152,40 +171,40 @@ impl Host {
             formed: formed.clone(),
             etcd: self.initial_etcd_record(replica),
             is_initial_member: bootstrap.is_initial_member(),
-            recovers: bootstrap.is_recovering() || self.is_sole_survivor(),
-            takeover: self.takeover(group),
+            recovers: bootstrap.is_recovering() || is_sole_survivor(self.cluster, self.groups),
+            takeover: self.takeovers.get(self.cluster, self.groups, group),
             level: bootstrap.saved_level(),
             founder: bootstrap.is_founder(),
-            state: self.recovery.stored(group).cloned(),
+            state: self.stored.get(group).cloned(),
             generation,
-            is_state_trusted: self.storage_status_page.get(Gauge::IoErrors) == 0
+            is_state_trusted: self.io.storage_status_page.get(Gauge::IoErrors) == 0
                 && !self.groups.had_storage_error(group),
-            config: self.config.clone(),
-            link: self.link.clone(),
-            rpc: self.rpc.clone(),
+            config: self.io.config.clone(),
+            link: self.io.link.clone(),
+            rpc: self.io.rpc.clone(),
         };
         let leads_parent =
             parent.and_then(|parent| self.groups.get(parent)).is_some_and(|parent| parent.raft().is_leader());
         let (rules, campaigns) = match group.is_etcd() {
-            true => (self.etcd_rules(), self.is_etcd_founder()),
-            false => (Some(self.rules()), leads_parent),
+            true => (etcd_rules(self.io, self.cluster), self.is_etcd_founder()),
+            false => (Some(self.io.rules()), leads_parent),
         };
-        let (replies, clock) = (self.replies.clone(), self.clock.clone());
-        self.events.spawn(async move {
+        let (replies, clock) = (self.io.replies.clone(), self.io.clock.clone());
+        self.io.events.spawn(async move {
             match start_replica(start).await {
                 Ok(started) => {
                     let replica = Replica::new(started, replies, clock, me, rules);
                     if campaigns {
                         replica.campaign_first();
                     }
-                    Event::ReplicaStarted(replica)
+                    RaftEvent::ReplicaStarted(replica)
                 }
                 Err(reason) if parent.is_some() => {
                     tracing::warn!(%group, reason, "failed to start a new partition; will retry");
                     rt::sleep(CLONE_RETRY_DELAY).await;
-                    Event::CloneFailed(group)
+                    RaftEvent::CloneFailed(group)
                 }
-                Err(reason) => Event::StartFailed(reason),
+                Err(reason) => RaftEvent::StartFailed(reason),
             }
         });
     }
@@ -198,22 +217,35 @@ impl Host {
             return;
         }
         tracing::info!(%group, %replica, "dropping the local replica of a partition that has moved");
-        let (running, link) = (self.groups.remove(group), self.link.clone());
+        let (running, link) = (self.groups.remove(group), self.io.link.clone());
         self.groups.start_dropping(group, replica);
-        self.recovery.record_dropped(replica);
+        self.stored.record_dropped(replica);
         self.tamperlock.remove_chain(group);
-        self.events.spawn(async move {
+        self.io.events.spawn(async move {
             if let Some(running) = running {
                 running.shut_down().await;
             }
             link.send_durably(&ToStorage::DropReplica { group, replica }).await;
-            Event::ReplicaDropped(group)
+            RaftEvent::ReplicaDropped(group)
         });
     }
 
-    pub(in crate::host) fn replica_dropped(&mut self, group: GroupId) {
-        self.groups.forget(group);
-        self.partitions.read_now();
-        self.replies.send(&FromConsensus::ChainsRetained(self.group_ids()));
+    /// Returns the children that the survivor has yet to clone, each with its parent. They may not have a record.
+    fn uncloned_children(&self) -> Vec<(GroupId, GroupId)> {
+        let states = self.states.values();
+        let clones = states.flat_map(|state| state.cloneable_children.iter().map(|child| (*child, state.group)));
+        clones.filter(|(child, _)| self.groups.registered(*child).is_none()).collect()
+    }
+
+    /// Returns the etcd group's record if `replica` is part of its first membership.
+    fn initial_etcd_record(&self, replica: ReplicaId) -> Option<EtcdRecord> {
+        let record = self.cluster.metadata()?.etcd.as_deref()?;
+        record.initial_members.locations.contains_key(&replica).then(|| record.clone())
+    }
+
+    /// Whether this node should become the first leader of a new etcd group.
+    fn is_etcd_founder(&self) -> bool {
+        let record = self.cluster.metadata().and_then(|metadata| metadata.partitions.get(&ETCD_GROUP));
+        record.is_some_and(|record| record.is_pending && record.leader == self.cluster.my_id())
     }
 }

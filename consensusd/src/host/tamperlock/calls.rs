@@ -1,14 +1,14 @@
 //! Handles chain calls from gatewayd and chain requests from peers. Each runs as a task, with limited concurrency.
 
-use super::super::Host;
 use super::TamperLock;
+use super::handler::ChainHandler;
 use crate::gateway_replies::Call;
-use crate::members::Role;
+use crate::host::groups::Engine;
 use crate::messages::tamperlock::ChainRequest;
 use crate::rpc::frame::{Frame, Response, Route};
 use crate::rt;
 use crate::tamperlock::cosign::Signatories;
-use crate::tamperlock::{Group, Member, channel_for, serve};
+use crate::tamperlock::{channel_for, serve};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError};
 use mareedb_ipc::wire::{GroupId, META_GROUP};
 use std::sync::Arc;
@@ -23,55 +23,40 @@ impl TamperLock {
     pub(crate) fn call_permit(&self) -> Option<OwnedSemaphorePermit> {
         self.calls.clone().try_acquire_owned().ok()
     }
-}
 
-impl Host {
     /// Acquires a permit for a request from the member at `addr`. Returns `None` if it has too many in flight.
     pub(crate) fn request_permit(&mut self, addr: &str) -> Option<OwnedSemaphorePermit> {
-        let all = &mut self.tamperlock.requests;
+        let all = &mut self.requests;
         all.retain(|_, permits| permits.available_permits() < 2 * CALLS_MAX);
         let permits = all.entry(addr.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(2 * CALLS_MAX)));
         permits.clone().try_acquire_owned().ok()
     }
+}
 
+impl ChainHandler<'_> {
     pub(crate) fn chain_called(&self, call: Call, group: GroupId, request: ChainCall) {
         let Some(group) = self.chain_group(group) else {
             let reason = ChainError::NotReady("this node is not a member of a cluster".into());
-            return self.replies.chain(call, Err(reason));
+            return self.io.replies.chain(call, Err(reason));
         };
         let Some(permit) = self.tamperlock.call_permit() else {
-            return self.replies.chain(call, Err(ChainError::Overloaded));
+            return self.io.replies.chain(call, Err(ChainError::Overloaded));
         };
         // TL-7: only the metadata determines who signs for a partition.
-        if self.bft.is_none()
+        if matches!(self.engine, Engine::Raft(..))
             && self.cluster.metadata().is_none()
             && matches!(request, ChainCall::Checkpoint { .. } | ChainCall::Receipt { .. })
         {
             let reason = ChainError::NotReady("this node has not loaded the cluster membership yet".into());
-            return self.replies.chain(call, Err(reason));
+            return self.io.replies.chain(call, Err(reason));
         }
-        let placed = self.group_from_metadata(group.id, &group);
+        let placed = self.tamperlock.group_from_metadata(self.cluster, group.id, &group);
         let signatories = placed.and_then(|placed| Some(Signatories { placed, meta: self.chain_group(META_GROUP)? }));
-        let replies = self.replies.clone();
+        let replies = self.io.replies.clone();
         rt::spawn(async move {
             replies.chain(call, serve::call(&group, signatories.as_ref(), request).await);
             drop(permit);
         });
-    }
-
-    /// Builds a partition's group from the metadata, even if it has no local replica. All fields except the id and
-    /// members are copied from `like`.
-    fn group_from_metadata(&self, id: GroupId, like: &Group) -> Option<Group> {
-        let replicas = &self.cluster.metadata()?.partitions.get(&id)?.replicas;
-        let members = replicas.iter().map(|replica| Member {
-            node: replica.node,
-            name: self.name_of(replica.node),
-            addr: self.addr_of(replica.node).unwrap_or_default(),
-            is_voter: replica.role == Role::Voter,
-            public_key: self.public_key_of(replica.node).unwrap_or_default(),
-            report: None,
-        });
-        Some(Group { id, members: members.collect(), ..like.clone() })
     }
 
     /// Serves a request from the member at `addr`, even while the group is restarting.
@@ -81,13 +66,15 @@ impl Host {
         let group = group.filter(|group| group.route_to(group.me).to == route.to);
         let group = group.filter(|group| group.cluster == route.cluster);
         let group = match &request {
-            ChainRequest::Countersign { group: id, .. } => group.and_then(|meta| self.group_from_metadata(*id, &meta)),
+            ChainRequest::Countersign { group: id, .. } => {
+                group.and_then(|meta| self.tamperlock.group_from_metadata(self.cluster, *id, &meta))
+            }
             _ => group,
         };
-        let permit = self.request_permit(addr);
+        let permit = self.tamperlock.request_permit(addr);
         #[cfg(any(feature = "faults", feature = "simulation"))]
-        let byzantine_behaviour = self.validator().and_then(crate::bft::Validator::misbehaviour);
-        let (rpc, addr) = (self.rpc.clone(), addr.to_owned());
+        let byzantine_behaviour = self.engine.validator().and_then(crate::bft::Validator::misbehaviour);
+        let (rpc, addr) = (self.io.rpc.clone(), addr.to_owned());
         rt::spawn(async move {
             let channel = channel_for(&rpc, &addr, &request);
             let response = match (group, permit) {

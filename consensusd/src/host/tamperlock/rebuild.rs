@@ -1,11 +1,12 @@
 //! Rebuilds a quarantined local replica: fetches a snapshot, stops the group to write one manifest record, and restarts
 //! it.
 
-use super::super::Host;
-use super::super::events::Event;
-use super::super::timer::Timer;
-use super::ChainEvent;
+use super::handler::ChainHandler;
 use crate::bft::Validator;
+use crate::host::events::{ChainEvent, Event};
+use crate::host::groups::Engine;
+use crate::host::log_retention::is_log_full;
+use crate::host::timer::Timer;
 use crate::replica::{AcceptPolicy, Replica, SnapshotSources};
 use crate::tamperlock::snapshot_fetch::SnapshotFetch;
 use crate::tamperlock::{Group, healing};
@@ -78,24 +79,24 @@ fn suspect_replicas(group: &Group, replica: &Replica, quarantine: &Quarantine) -
     members.all().filter(|(_, location)| suspects.contains(&location.node)).map(|(id, _)| id).collect()
 }
 
-impl Host {
+impl ChainHandler<'_> {
     /// Advances the rebuild of a replica with the given integrity status. Returns the rebuild status, or `None` if the
     /// replica is not in quarantine.
     pub(super) fn heal(&mut self, group: &Group, integrity: &IntegrityStatus, now: u64) -> Option<Healing> {
-        if let Some(healing) = self.validator().map(Validator::healing) {
+        if let Some(healing) = self.engine.validator().map(Validator::healing) {
             let check =
                 |quarantine| healing::check_among_validators(&group.members, (integrity, quarantine), wall_ms());
             let may_heal = integrity.quarantine.as_ref().map(check);
-            self.tamperlock.chain(group.id).rebuild.needs_snapshot = may_heal == Some(Ok(()));
+            self.tamperlock.chain_mut(group.id).rebuild.needs_snapshot = may_heal == Some(Ok(()));
             return Some(may_heal?.err().unwrap_or(healing));
         }
-        let replica = self.groups.get(group.id).cloned();
+        let replica = self.engine.replica(group.id).cloned();
         // The log is not purged during a quarantine, and must not fill the disk.
-        let has_space = replica.as_ref().is_some_and(|it| !self.is_log_full(it));
+        let has_space = replica.as_ref().is_some_and(|it| !is_log_full(self.io, it));
         let is_fetching = |id: &&GroupId| self.tamperlock.chains.get(id).is_some_and(|it| it.rebuild.fetch.is_some());
         let may_start =
             group.id.is_meta() || self.tamperlock.quarantined.iter().filter(is_fetching).count() < FETCHES_MAX;
-        let rebuild = &mut self.tamperlock.chain(group.id).rebuild;
+        let rebuild = &mut self.tamperlock.chain_mut(group.id).rebuild;
         if let Some(fetch) = &rebuild.fetch {
             // The quarantine was lifted, or an operator chose another source.
             if Some(&fetch.quarantine) != integrity.quarantine.as_ref() {
@@ -146,9 +147,9 @@ impl Host {
         let from = sources[attempt % sources.len()];
         tracing::warn!(group = %group.id, %from, "rebuilding the local replica");
         let fetch = SnapshotFetch::new(from, quarantine.clone());
-        self.tamperlock.chain(group.id).rebuild.fetch = Some(fetch.clone());
+        self.tamperlock.chain_mut(group.id).rebuild.fetch = Some(fetch.clone());
         let group = group.clone();
-        self.events.spawn(async move {
+        self.io.events.spawn(async move {
             let fetched = fetch.run(&group, &replica).await;
             Event::Chain(group.id, ChainEvent::Fetched(fetched))
         });
@@ -158,11 +159,12 @@ impl Host {
     /// Installs a fetched snapshot. The state may move backwards, which Raft does not allow, so the group is stopped
     /// and restarted from storaged's new state.
     pub(super) fn snapshot_fetched(&mut self, group: GroupId, fetched: Result<SnapshotMeta, String>) {
-        let Some(fetch) = self.tamperlock.chain(group).rebuild.fetch.clone() else {
+        let fetch = self.tamperlock.chain_mut(group).rebuild.fetch.clone();
+        let (Some(fetch), Engine::Raft(groups, _)) = (fetch, &mut self.engine) else {
             return;
         };
         let result = fetch.check_not_cancelled().and(fetched).and_then(|fetched| {
-            let replica = self.groups.remove(group);
+            let replica = groups.remove(group);
             Ok((fetched, replica.ok_or("the replica's group is starting")?))
         });
         let (meta, replica) = match result {
@@ -170,13 +172,13 @@ impl Host {
             Err(reason) => {
                 // The snapshot occupies as much disk space as the data.
                 let snapshot = fetch.install;
-                self.link.request_later(StorageRequest::CloseSnapshot { snapshot });
+                self.io.link.request_later(StorageRequest::CloseSnapshot { snapshot });
                 return self.rebuild_finished(group, Err(reason));
             }
         };
         let finish = StorageRequest::FinishRebuild { group, install: fetch.install, meta, from: fetch.from };
-        let link = self.link.clone();
-        self.events.spawn(async move {
+        let link = self.io.link.clone();
+        self.io.events.spawn(async move {
             replica.shut_down().await;
             let finished = match link.request(finish).await {
                 StorageResponse::Failed { message } => Err(message),
@@ -187,8 +189,8 @@ impl Host {
     }
 
     pub(super) fn rebuild_finished(&mut self, group: GroupId, result: Result<(), String>) {
-        let now = self.now();
-        let rebuild = &mut self.tamperlock.chain(group).rebuild;
+        let now = self.io.now();
+        let rebuild = &mut self.tamperlock.chain_mut(group).rebuild;
         let is_wanted = rebuild.fetch.take().is_some_and(|it| it.check_not_cancelled().is_ok());
         match result {
             Ok(()) => {

@@ -43,8 +43,6 @@ pub struct Sources<'a> {
     pub leaders: &'a Leaders,
     /// State of the other nodes.
     pub peers: &'a Peers,
-    /// Ages of log entries, used to compute replication lag.
-    pub ages: &'a EntryAges,
     /// Whether all of this node's replicas are running.
     pub ready: bool,
     /// See [`ClusterView::quarantine`].
@@ -61,7 +59,7 @@ pub struct Sources<'a> {
     pub heartbeat_ms: u64,
     /// The leader lease. A leader that has had no quorum for longer is not shown.
     pub lease_ms: u64,
-    /// Monotonic milliseconds, as in `peers` and `ages`.
+    /// Monotonic milliseconds, as in `peers`.
     pub now: u64,
 }
 
@@ -357,7 +355,7 @@ mod tests {
             }
             locations.push(location);
         }
-        let (replicas, ages) = (BTreeMap::new(), EntryAges::default());
+        let replicas = BTreeMap::new();
         let leaders = Leaders::default();
         let sources = Sources {
             quarantined: &BTreeSet::new(),
@@ -373,7 +371,6 @@ mod tests {
             rejection: None,
             replicas: &replicas,
             peers: &peers,
-            ages: &ages,
             ready: true,
             quarantine: None,
             disk_stalled: own == Stalled,

@@ -1,13 +1,18 @@
 //! The coordinator's work on partitions: it updates their records and sends each membership change to their leaders.
 
-use crate::host::Host;
-use crate::host::events::Event;
-use crate::host::raft::coordinator::confirm_metadata;
-use crate::host::raft::partitions::PartitionEvent;
+use super::{Round, confirm_metadata};
+use crate::host::cluster::Cluster;
+use crate::host::events::RaftEvent;
+use crate::host::groups::Groups;
+use crate::host::io::Io;
+use crate::host::raft::partitions::reports::own_partition_settings;
+use crate::host::raft::partitions::survivors::online_survivors;
+use crate::host::timer::Schedule;
 use crate::members::requests::precondition_failed;
-use crate::members::{Metadata, NodeState, Observations, PartitionRecord, Role};
+use crate::members::{Metadata, NodeState, PartitionRecord, Role};
 use crate::messages::partition_report::PartitionReport;
 use crate::messages::raft::Membership;
+use crate::partitions::leaders::Leaders;
 use crate::partitions::requests::{self, Decision};
 use crate::partitions::steps::{self, Step};
 use crate::partitions::{Reports, etcd, plan, recovery, splits};
@@ -33,50 +38,60 @@ const RETRY_MS: u64 = 500;
 const SPLITS_MAX: usize = 2;
 
 #[derive(Default)]
-pub(in crate::host) struct Coordinator {
+pub(crate) struct PartitionCoordinator {
     /// Partitions whose leader has not responded yet.
     in_flight: BTreeSet<GroupId>,
     /// The membership that each partition was last asked to change, and the time of the request.
     last_request: BTreeMap<GroupId, (LogPosition, u64)>,
-    /// See [`PartitionEvent::LeaderResponded`].
+    /// See [`RaftEvent::LeaderResponded`].
     confirmed: BTreeMap<GroupId, (LogPosition, u64)>,
     /// The key, reason and time of the last split that each partition rejected.
     rejected_splits: BTreeMap<GroupId, (Bytes, SplitRejection, u64)>,
 }
 
-impl Host {
-    /// Returns a record that gives `group` the nodes and roles of `model`, or `None` while those are changing.
-    fn record_like(&self, group: GroupId, model: GroupId) -> Option<PartitionRecord> {
-        let status = self.groups.get(model)?.status();
-        let (voters, since) = (status.members.voters(), status.members.since()?);
-        let nodes = status
-            .members
-            .all()
-            .map(|(id, location)| (location.node, if voters.contains(&id) { Role::Voter } else { Role::Learner }));
-        let record = PartitionRecord::new(group, Bytes::new(), nodes);
-        let is_stable =
-            status.committed.is_some_and(|at| at.index >= since.index) && status.members.voter_sets().len() == 1;
-        is_stable.then_some(record)
-    }
+/// Returns a record that gives `group` the nodes and roles of `model`, or `None` while those are changing.
+fn record_like(groups: &Groups, group: GroupId, model: GroupId) -> Option<PartitionRecord> {
+    let status = groups.get(model)?.status();
+    let (voters, since) = (status.members.voters(), status.members.since()?);
+    let nodes = status
+        .members
+        .all()
+        .map(|(id, location)| (location.node, if voters.contains(&id) { Role::Voter } else { Role::Learner }));
+    let record = PartitionRecord::new(group, Bytes::new(), nodes);
+    let is_stable =
+        status.committed.is_some_and(|at| at.index >= since.index) && status.members.voter_sets().len() == 1;
+    is_stable.then_some(record)
+}
 
-    /// Returns the metadata with a record added for the only partition, or `None` while its membership is changing.
-    fn with_first_record(&self, metadata: &Metadata) -> Option<Metadata> {
-        let record = self.record_like(FIRST_DATA_GROUP, FIRST_DATA_GROUP)?;
-        let has_all =
-            metadata.current_nodes().all(|(id, node)| node.state == NodeState::Member && record.on(*id).is_some());
-        let mut next = has_all.then(|| metadata.clone())?;
-        next.partitions.insert(FIRST_DATA_GROUP, record);
-        Some(next)
-    }
+/// Returns the metadata with a record added for the only partition, or `None` while its membership is changing.
+fn with_first_record(groups: &Groups, metadata: &Metadata) -> Option<Metadata> {
+    let record = record_like(groups, FIRST_DATA_GROUP, FIRST_DATA_GROUP)?;
+    let has_all =
+        metadata.current_nodes().all(|(id, node)| node.state == NodeState::Member && record.on(*id).is_some());
+    let mut next = has_all.then(|| metadata.clone())?;
+    next.partitions.insert(FIRST_DATA_GROUP, record);
+    Some(next)
+}
 
+/// Returns the partition settings if all members are configured with the same ones.
+fn agreed_settings(io: &Io, leaders: &Leaders, metadata: &Metadata) -> Option<PartitionSettings> {
+    let mut members = metadata.current_nodes().filter(|(_, record)| record.state == NodeState::Member);
+    let own = own_partition_settings(io);
+    members.all(|(id, _)| leaders.settings(*id) == Some(own)).then_some(own)
+}
+
+impl PartitionCoordinator {
     /// Evaluates an operator's partition request that arrived at `since`.
-    pub(crate) fn evaluate_partition_request(
+    pub(super) fn evaluate(
         &self,
+        cluster: &Cluster,
+        groups: &Groups,
+        leaders: &Leaders,
         action: &PartitionAction,
         since: u64,
-        (metadata, observed): (&Metadata, &Observations),
-        now: u64,
+        round: Round<'_>,
     ) -> Result<Decision, MembersError> {
+        let Round { metadata, observed, now, .. } = round;
         if metadata.cluster.next_level < PARTITION_LEVEL {
             let remedy = "Once all nodes are online and run this release, run: maree-db-cli cluster finalize.";
             return Err(precondition_failed(
@@ -87,14 +102,14 @@ impl Host {
         if metadata.cluster.level < PARTITION_LEVEL {
             return Ok(Decision::Wait("the upgrade to be finalized".into()));
         }
-        let mut rejections = self.partitions.coordinator.rejected_splits.values();
+        let mut rejections = self.rejected_splits.values();
         if let PartitionAction::Split { at } = action
             && let Some((_, reason, _)) = rejections.find(|(key, _, when)| key == at && *when >= since)
         {
             return Err(requests::split_error(at, *reason));
         }
-        let reports = self.partitions.leaders.all_current(now);
-        let online = self.online_survivors(now);
+        let reports = leaders.all_current(now);
+        let online = online_survivors(cluster, leaders, now);
         let is_for_etcd = match action {
             PartitionAction::Split { .. } => false,
             PartitionAction::Move { group, .. }
@@ -106,7 +121,7 @@ impl Host {
         if is_for_etcd || metadata.has_native_records() {
             return requests::evaluate(action, metadata, &reports, (observed, &online));
         }
-        let Some(first) = self.with_first_record(metadata) else {
+        let Some(first) = with_first_record(groups, metadata) else {
             return Ok(Decision::Wait("the membership change to finish".into()));
         };
         Ok(match requests::evaluate(action, &first, &reports, (observed, &online))? {
@@ -115,30 +130,18 @@ impl Host {
         })
     }
 
-    /// Returns the partition settings if all members are configured with the same ones.
-    fn agreed_settings(&self, metadata: &Metadata) -> Option<PartitionSettings> {
-        let mut members = metadata.current_nodes().filter(|(_, record)| record.state == NodeState::Member);
-        let own = self.own_partition_settings();
-        members.all(|(id, _)| self.partitions.leaders.settings(*id) == Some(own)).then_some(own)
-    }
-
     /// Returns the metadata with updated partition records, or `None` if no change is needed.
-    pub(crate) fn plan_partitions(
-        &mut self,
-        metadata: &Metadata,
-        observed: &Observations,
-        me: NodeId,
-        now: u64,
-    ) -> Option<Metadata> {
+    pub(crate) fn plan(&mut self, io: &Io, groups: &Groups, leaders: &Leaders, round: Round<'_>) -> Option<Metadata> {
+        let Round { metadata, observed, me, now, .. } = round;
         if metadata.cluster.level < PARTITION_LEVEL {
             return None;
         }
-        if let Some(placement) = self.agreed_settings(metadata).filter(|agreed| *agreed != metadata.placement) {
+        if let Some(placement) = agreed_settings(io, leaders, metadata).filter(|agreed| *agreed != metadata.placement) {
             tracing::info!(?placement, "applying new partition settings on which all members agree");
             return Some(Metadata { placement, ..metadata.clone() });
         }
-        let placement = || Some(PartitionRecord { leader: Some(me), ..self.record_like(ETCD_GROUP, META_GROUP)? });
-        if let Some(next) = etcd::next(metadata, &self.partitions.leaders.etcd_settings(), placement) {
+        let placement = || Some(PartitionRecord { leader: Some(me), ..record_like(groups, ETCD_GROUP, META_GROUP)? });
+        if let Some(next) = etcd::next(metadata, &leaders.etcd_settings(), placement) {
             if metadata.etcd.is_none() {
                 tracing::info!(group = %ETCD_GROUP, "creating the group of the etcd API");
             }
@@ -146,22 +149,22 @@ impl Host {
         }
         if !metadata.has_native_records()
             && metadata.placement != PartitionSettings::default()
-            && let Some(next) = self.with_first_record(metadata)
+            && let Some(next) = with_first_record(groups, metadata)
         {
             return Some(next);
         }
         if metadata.partitions.is_empty() {
             return None;
         }
-        let voters = self.desired_voters(metadata, observed, me);
-        let (coordinator, reports) = (&mut self.partitions.coordinator, self.partitions.leaders.all_current(now));
+        let voters = groups.desired_voters(metadata, observed, me);
+        let reports = leaders.all_current(now);
         let mut next = metadata.clone();
         recovery::finish(&mut next, &reports);
         for (parent, at, reason) in splits::finish(&mut next, &reports) {
             tracing::warn!(group = %parent, "{}", requests::split_error(&at, reason).message);
-            coordinator.rejected_splits.insert(parent, (at, reason, now));
+            self.rejected_splits.insert(parent, (at, reason, now));
         }
-        let confirmed = std::mem::take(&mut coordinator.confirmed);
+        let confirmed = std::mem::take(&mut self.confirmed);
         for (group, (_, report)) in &reports {
             let Some(record) = next.partitions.get_mut(group) else {
                 continue;
@@ -172,7 +175,7 @@ impl Host {
             }
         }
         let is_allowed = |group: &GroupId| {
-            coordinator.rejected_splits.get(group).is_none_or(|(_, reason, at)| now - at > splits::backoff_ms(*reason))
+            self.rejected_splits.get(group).is_none_or(|(_, reason, at)| now - at > splits::backoff_ms(*reason))
         };
         for (_, (_, report)) in
             reports.iter().filter(|(group, _)| metadata.placement.split_bytes > 0 && is_allowed(group))
@@ -183,7 +186,8 @@ impl Host {
                 && next.partitions.values().filter(|record| record.is_pending).count() < SPLITS_MAX
                 && splits::start(&mut next, &reports, at)
             {
-                tracing::info!(group = %report.group, bytes = report.bytes, "splitting a partition that exceeds cluster.split_bytes");
+                let PartitionReport { group, bytes, .. } = report;
+                tracing::info!(%group, bytes, "splitting a partition that exceeds cluster.split_bytes");
             }
         }
         let input = plan::Input {
@@ -192,123 +196,117 @@ impl Host {
             observed,
             voters: &voters,
             coordinator: me,
-            heal_after_ms: self.config.cluster.heal_after_ms,
+            heal_after_ms: io.config.cluster.heal_after_ms,
         };
         plan::next(&input).or_else(|| (next != *metadata).then_some(next))
     }
 
-    /// Whether every partition has a leader and the membership that its record specifies.
-    pub(crate) fn are_partitions_converged(&self, metadata: &Metadata, now: u64) -> bool {
-        let reports = self.partitions.leaders.all_current(now);
-        let is_satisfied = |(group, record): (_, &PartitionRecord)| {
-            reports.get(group).is_some_and(|(_, report)| record.is_satisfied(report))
-        };
-        self.requests.is_empty() && metadata.partitions.iter().all(is_satisfied)
-    }
-
     /// Sends the next membership step to each partition's leader.
-    pub(crate) fn step_partitions(&mut self, metadata: &Metadata, observed: &Observations, now: u64) {
-        let mut coordinator = std::mem::take(&mut self.partitions.coordinator);
-        for (group, (leader, report)) in self.partitions.leaders.all_current(now) {
+    pub(crate) fn send_steps(&mut self, io: &Io, groups: &Groups, leaders: &Leaders, round: Round<'_>) {
+        let Round { metadata, observed, now, .. } = round;
+        for (group, (leader, report)) in leaders.all_current(now) {
             let Some(record) = metadata.partitions.get(&group).filter(|record| !record.is_pending) else {
                 continue;
             };
             if metadata.recoveries.contains_key(&group)
-                || coordinator.in_flight.len() >= STEPS_MAX
-                || coordinator.in_flight.contains(&group)
+                || self.in_flight.len() >= STEPS_MAX
+                || self.in_flight.contains(&group)
             {
                 continue;
             }
-            let is_requested = coordinator
-                .last_request
-                .get(&group)
-                .is_some_and(|(since, at)| *since == report.since && now - at < RETRY_MS);
+            let is_requested =
+                self.last_request.get(&group).is_some_and(|(since, at)| *since == report.since && now - at < RETRY_MS);
             let to = match steps::next(metadata, record, (leader, report), observed) {
                 Step::Change(to) if !is_requested => Some(to),
                 Step::Confirm if !is_requested => None,
                 _ => continue,
             };
-            coordinator.last_request.insert(group, (report.since, now));
-            if self.send_step_to_leader((leader, report), to, metadata.cluster.changes).is_some() {
-                coordinator.in_flight.insert(group);
+            self.last_request.insert(group, (report.since, now));
+            if send_step_to_leader(io, groups, (leader, report), to, round).is_some() {
+                self.in_flight.insert(group);
             }
         }
-        self.partitions.coordinator = coordinator;
     }
 
-    /// Asks a partition's leader to change or confirm its membership. `changes` is the change counter of the metadata
-    /// on which the request is based. Returns `None` if the request cannot be sent.
-    fn send_step_to_leader(
-        &self,
-        (leader, report): (NodeId, &PartitionReport),
-        to: Option<Membership>,
-        changes: u64,
-    ) -> Option<()> {
-        let (group, since, meta) = (report.group, report.since, self.groups.get(META_GROUP)?.clone());
-        let own = self.groups.get(group).filter(|_| Some(leader) == self.cluster.my_id()).cloned();
-        // This node need not have a replica.
-        let route = Route {
-            group,
-            from: ReplicaId(0),
-            to: report.replicas.iter().find(|it| it.node == leader)?.id,
-            ..meta.route()
-        };
-        let (rpc, addr, read_at, confirms) = (
-            self.rpc.clone(),
-            self.rpc.addresses().get(leader).unwrap_or_default(),
-            self.metadata.read_at(),
-            to.is_none(),
-        );
-        if let Some(to) = &to {
-            tracing::info!(%group, voters = ?to.voters, all = to.locations.len(), "changing the membership");
-        }
-        self.events.spawn(async move {
-            let request = async {
-                confirm_metadata(&meta, read_at).await?;
-                match own {
-                    Some(own) => own.change_members(since, to).await,
-                    None => match rpc.call(PeerChannel::Peer, &addr, route, Request::Members { since, to }).await {
-                        Ok(Response::Accepted) => Ok(()),
-                        other => Err(format!("{other:?}")),
-                    },
-                }
-            };
-            let result = rt::timeout(STEP_TIMEOUT, request).await.unwrap_or_else(|_| Err("timed out".into()));
-            if let Err(reason) = &result {
-                tracing::info!(%group, reason, "the membership change failed");
-            }
-            Event::Partition(PartitionEvent::LeaderResponded(
-                group,
-                (confirms && result.is_ok()).then_some((since, changes)),
-            ))
-        });
-        Some(())
-    }
-
-    pub(in crate::host) fn leader_responded(&mut self, group: GroupId, confirmed: Option<(LogPosition, u64)>) {
-        let coordinator = &mut self.partitions.coordinator;
-        coordinator.in_flight.remove(&group);
+    pub(crate) fn leader_responded(
+        &mut self,
+        schedule: &mut Schedule,
+        group: GroupId,
+        confirmed: Option<(LogPosition, u64)>,
+    ) {
+        self.in_flight.remove(&group);
         if let Some(confirmed) = confirmed {
-            coordinator.confirmed.insert(group, confirmed);
-            coordinator.last_request.remove(&group);
-            self.reconcile_now();
+            self.confirmed.insert(group, confirmed);
+            self.last_request.remove(&group);
+            schedule.reconcile.expire();
         }
     }
+}
 
-    /// Returns the progress on the partitions that a node needs in order to join: the bytes copied, the total bytes,
-    /// and whether the node has all of the partitions.
-    pub(crate) fn partitions_copied(&self, metadata: &Metadata, node: NodeId, now: u64) -> (u64, u64, bool) {
-        let needs_all =
-            metadata.placement.spread.is_none() || metadata.nodes.get(&node).is_some_and(|record| record.reads_only);
-        let reports: Reports<'_> = self.partitions.leaders.all_current(now);
-        let needed = metadata.partitions.iter().filter(|(_, record)| needs_all && !record.is_pending);
-        needed.fold((0, 0, true), |(done, total, has_all), (group, record)| {
-            let report = reports.get(group).map(|(_, report)| *report);
-            let (bytes, has) = (
-                report.map_or(0, |it| it.bytes),
-                report.zip(record.on(node)).is_some_and(|(report, own)| report.is_caught_up(own.id)),
-            );
-            (done + bytes * u64::from(has), total + bytes, has_all && has)
-        })
+/// Asks a partition's leader to change or confirm its membership. Returns `None` if the request cannot be sent.
+fn send_step_to_leader(
+    io: &Io,
+    groups: &Groups,
+    (leader, report): (NodeId, &PartitionReport),
+    to: Option<Membership>,
+    round: Round<'_>,
+) -> Option<()> {
+    let (read_at, changes) = (round.read_at, round.metadata.cluster.changes);
+    let (group, since, meta) = (report.group, report.since, groups.get(META_GROUP)?.clone());
+    let own = groups.get(group).filter(|_| leader == round.me).cloned();
+    // This node need not have a replica.
+    let route = Route {
+        group,
+        from: ReplicaId(0),
+        to: report.replicas.iter().find(|it| it.node == leader)?.id,
+        ..meta.route()
+    };
+    let (rpc, addr, confirms) = (io.rpc.clone(), io.rpc.addresses().get(leader).unwrap_or_default(), to.is_none());
+    if let Some(to) = &to {
+        tracing::info!(%group, voters = ?to.voters, all = to.locations.len(), "changing the membership");
     }
+    io.events.spawn(async move {
+        let request = async {
+            confirm_metadata(&meta, read_at).await?;
+            match own {
+                Some(own) => own.change_members(since, to).await,
+                None => match rpc.call(PeerChannel::Peer, &addr, route, Request::Members { since, to }).await {
+                    Ok(Response::Accepted) => Ok(()),
+                    other => Err(format!("{other:?}")),
+                },
+            }
+        };
+        let result = rt::timeout(STEP_TIMEOUT, request).await.unwrap_or_else(|_| Err("timed out".into()));
+        if let Err(reason) = &result {
+            tracing::info!(%group, reason, "the membership change failed");
+        }
+        RaftEvent::LeaderResponded(group, (confirms && result.is_ok()).then_some((since, changes)))
+    });
+    Some(())
+}
+
+/// Whether every partition has a leader and the membership that its record specifies.
+pub(crate) fn are_partitions_converged(leaders: &Leaders, metadata: &Metadata, now: u64) -> bool {
+    let reports = leaders.all_current(now);
+    let is_satisfied = |(group, record): (_, &PartitionRecord)| {
+        reports.get(group).is_some_and(|(_, report)| record.is_satisfied(report))
+    };
+    metadata.partitions.iter().all(is_satisfied)
+}
+
+/// Returns the progress on the partitions that a node needs in order to join: the bytes copied, the total bytes,
+/// and whether the node has all of the partitions.
+pub(super) fn partitions_copied(leaders: &Leaders, metadata: &Metadata, node: NodeId, now: u64) -> (u64, u64, bool) {
+    let needs_all =
+        metadata.placement.spread.is_none() || metadata.nodes.get(&node).is_some_and(|record| record.reads_only);
+    let reports: Reports<'_> = leaders.all_current(now);
+    let needed = metadata.partitions.iter().filter(|(_, record)| needs_all && !record.is_pending);
+    needed.fold((0, 0, true), |(done, total, has_all), (group, record)| {
+        let report = reports.get(group).map(|(_, report)| *report);
+        let (bytes, has) = (
+            report.map_or(0, |it| it.bytes),
+            report.zip(record.on(node)).is_some_and(|(report, own)| report.is_caught_up(own.id)),
+        );
+        (done + bytes * u64::from(has), total + bytes, has_all && has)
+    })
 }

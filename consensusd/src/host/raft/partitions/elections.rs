@@ -1,7 +1,9 @@
 //! Partition elections (ADR 48). A node campaigns for only a few partitions at a time, because hundreds of concurrent
 //! campaigns would use so much CPU that all of them would time out.
 
-use crate::host::Host;
+use crate::host::cluster::Cluster;
+use crate::host::groups::Groups;
+use crate::host::io::Io;
 use crate::replica::{Candidacy, Replica};
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
 use std::collections::BTreeMap;
@@ -26,47 +28,47 @@ struct Election {
     not_before: u64,
 }
 
-impl Host {
-    /// A random election timeout.
-    fn random_timeout_ms(&self) -> u64 {
-        let cluster = &self.config.cluster;
-        let (min, max) = (cluster.election_timeout_min_ms, cluster.election_timeout_max_ms);
-        let within = RandomId::generate().0 % u128::from(max.saturating_sub(min).max(1));
-        min + u64::try_from(within).expect("the jitter is less than the timeout")
-    }
+/// A random election timeout.
+fn random_timeout_ms(io: &Io) -> u64 {
+    let cluster = &io.config.cluster;
+    let (min, max) = (cluster.election_timeout_min_ms, cluster.election_timeout_max_ms);
+    let within = RandomId::generate().0 % u128::from(max.saturating_sub(min).max(1));
+    min + u64::try_from(within).expect("the jitter is less than the timeout")
+}
 
-    /// Returns how many voters should campaign before this one, or `None` if no majority is online. The preferred
-    /// leader goes first, and the order of the others rotates by partition.
-    fn voters_before(&self, replica: &Replica, now: u64) -> Option<u64> {
-        let members = replica.raft().members();
-        let is_online = |id| {
-            id == replica.id()
-                || members
-                    .location(id)
-                    .is_some_and(|location| self.peers.is_online(&self.rpc.addresses().resolve(location), now))
-        };
-        let voters = members.voters().into_iter().filter(|id| is_online(*id));
-        let mut order: Vec<NodeId> = voters.filter_map(|id| Some(members.location(id)?.node)).collect();
-        if order.is_empty() || !members.is_majority(is_online) {
-            return None;
-        }
-        let turn = replica.group().0 as usize % order.len();
-        order.rotate_left(turn);
-        let metadata = self.cluster.metadata();
-        let preferred = metadata.and_then(|metadata| metadata.partitions.get(&replica.group())?.leader);
-        order.sort_by_key(|node| Some(*node) != preferred);
-        // A demoted voter may be needed until its demotion is committed. Raft decides whether it can campaign.
-        let own = order.iter().position(|node| Some(*node) == self.cluster.my_id());
-        Some(own.unwrap_or(order.len()) as u64)
+/// Returns how many voters should campaign before this one, or `None` if no majority is online. The preferred
+/// leader goes first, and the order of the others rotates by partition.
+fn voters_before(io: &Io, cluster: &Cluster, replica: &Replica, now: u64) -> Option<u64> {
+    let members = replica.raft().members();
+    let is_online = |id| {
+        id == replica.id()
+            || members
+                .location(id)
+                .is_some_and(|location| cluster.peers.is_online(&io.rpc.addresses().resolve(location), now))
+    };
+    let voters = members.voters().into_iter().filter(|id| is_online(*id));
+    let mut order: Vec<NodeId> = voters.filter_map(|id| Some(members.location(id)?.node)).collect();
+    if order.is_empty() || !members.is_majority(is_online) {
+        return None;
     }
+    let turn = replica.group().0 as usize % order.len();
+    order.rotate_left(turn);
+    let metadata = cluster.metadata();
+    let preferred = metadata.and_then(|metadata| metadata.partitions.get(&replica.group())?.leader);
+    order.sort_by_key(|node| Some(*node) != preferred);
+    // A demoted voter may be needed until its demotion is committed. Raft decides whether it can campaign.
+    let own = order.iter().position(|node| Some(*node) == cluster.my_id());
+    Some(own.unwrap_or(order.len()) as u64)
+}
 
+impl Elections {
     /// LIVE-8: campaigns for partitions whose leaders have been silent for a lease.
-    pub(super) fn hold_elections(&mut self, now: u64) {
-        let cluster = &self.config.cluster;
-        let (timeout, lease) = (cluster.election_timeout_min_ms, cluster.election_timeout_max_ms);
-        let mut before = std::mem::take(&mut self.partitions.elections.0);
+    pub(super) fn hold(&mut self, io: &Io, cluster: &Cluster, groups: &Groups, now: u64) {
+        let config = &io.config.cluster;
+        let (timeout, lease) = (config.election_timeout_min_ms, config.election_timeout_max_ms);
+        let mut before = std::mem::take(&mut self.0);
         let (mut elections, mut due) = (BTreeMap::new(), Vec::new());
-        for replica in self.groups.awake_partitions() {
+        for replica in groups.awake_partitions() {
             let raft = replica.raft();
             if let Some(term) = raft.leading_term() {
                 // Count leader silence from the moment this replica steps down, to give its successor time.
@@ -87,11 +89,11 @@ impl Host {
             let mut election = before.remove(&replica.group()).unwrap_or(Election { term, ..Election::default() });
             if std::mem::replace(&mut election.term, term) != term {
                 // The replica has voted in a new term, so let that election finish.
-                election.not_before = election.not_before.max(now + self.random_timeout_ms());
+                election.not_before = election.not_before.max(now + random_timeout_ms(io));
             }
             if now >= election.not_before
                 && replica.candidacy() == Candidacy::Yes
-                && let Some(rank) = self.voters_before(replica, now)
+                && let Some(rank) = voters_before(io, cluster, replica, now)
                 && silence >= wait + rank * timeout / 2
             {
                 due.push((election.campaigns, rank, replica));
@@ -105,9 +107,9 @@ impl Host {
             let election = elections.entry(replica.group()).or_default();
             election.campaigns += 1;
             election.started_at = Some(now);
-            election.not_before = now + self.random_timeout_ms() * election.campaigns.min(BACKOFF_MAX);
+            election.not_before = now + random_timeout_ms(io) * election.campaigns.min(BACKOFF_MAX);
             replica.raft().campaign_with_pre_vote();
         }
-        self.partitions.elections.0 = elections;
+        self.0 = elections;
     }
 }

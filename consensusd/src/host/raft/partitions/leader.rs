@@ -1,9 +1,14 @@
 //! Work that a partition's leader does on its own: splitting, sweeping, finding a split key, and transferring
 //! leadership to the preferred leader. Each partition runs one task at a time.
 
-use super::PartitionEvent;
-use crate::host::Host;
-use crate::host::events::Event;
+use super::PartitionStates;
+use super::recovery::{child_within, is_sole_survivor};
+use super::survivors::missed_split;
+use crate::host::cluster::Cluster;
+use crate::host::events::{PartitionEvent, RaftEvent};
+use crate::host::groups::Groups;
+use crate::host::io::Io;
+use crate::host::raft::leadership::policy::LeaderPolicy;
 use crate::members::{Metadata, PartitionRecord, Role};
 use crate::partitions::{steps, transfer};
 use crate::replica::Replica;
@@ -47,6 +52,14 @@ pub(super) struct LeaderTasks {
 }
 
 impl LeaderTasks {
+    pub(super) fn finished(&mut self, group: GroupId) {
+        self.busy.remove(&group);
+    }
+
+    pub(super) fn measured(&mut self, group: GroupId, epoch: u64, split_key: Option<Bytes>, now: u64) {
+        self.split_keys.insert(group, (epoch, now, split_key));
+    }
+
     pub(super) fn is_transferring(&self) -> bool {
         !self.transfers.is_empty()
     }
@@ -102,42 +115,50 @@ async fn find_split_key(link: Arc<LogLink>, state: PartitionState) -> Option<Byt
     (from > state.range.start).then_some(from)
 }
 
-impl Host {
-    pub(super) fn lead_partitions(&mut self, now: u64) {
+/// The read-only state from which each leader's next task is chosen.
+pub(super) struct LeaderHandler<'a> {
+    pub io: &'a Io,
+    pub cluster: &'a Cluster,
+    pub groups: &'a Groups,
+    pub states: &'a PartitionStates,
+    pub policy: &'a LeaderPolicy<'a>,
+}
+
+impl LeaderHandler<'_> {
+    pub(super) fn lead(&self, tasks: &mut LeaderTasks, now: u64) {
         let Some(metadata) = self.cluster.metadata().filter(|metadata| !metadata.partitions.is_empty()) else {
             return;
         };
-        let mut leader_tasks = std::mem::take(&mut self.partitions.leader_tasks);
         let children: BTreeMap<_, _> = metadata
             .partitions
             .iter()
             .filter(|(_, record)| record.is_pending)
             .filter_map(|(group, record)| Some((record.parent?, (*group, record))))
             .collect();
-        leader_tasks.transfers.retain(|group, since| {
-            now - *since < self.config.cluster.election_timeout_min_ms
+        tasks.transfers.retain(|group, since| {
+            now - *since < self.io.config.cluster.election_timeout_min_ms
                 && self.groups.get(*group).is_some_and(|own| own.raft().leading_term().is_some())
         });
         for replica in self.groups.partitions() {
             let group = replica.group();
-            let (Some(term), Some(state)) = (replica.raft().leading_term(), self.partitions.state(group)) else {
+            let (Some(term), Some(state)) = (replica.raft().leading_term(), self.states.get(&group)) else {
                 continue;
             };
-            let since = leader_tasks.terms.entry(group).or_insert((term, now));
+            let since = tasks.terms.entry(group).or_insert((term, now));
             if since.0 != term {
                 *since = (term, now);
             }
-            if leader_tasks.busy.contains(&group) {
+            if tasks.busy.contains(&group) {
                 continue;
             }
-            let may_transfer = leader_tasks.transfers.len() < TRANSFERS_MAX
-                && now - since.1 >= TRANSFER_AFTER * self.config.cluster.election_timeout_max_ms;
-            let is_measured = leader_tasks
+            let may_transfer = tasks.transfers.len() < TRANSFERS_MAX
+                && now - since.1 >= TRANSFER_AFTER * self.io.config.cluster.election_timeout_max_ms;
+            let is_measured = tasks
                 .split_keys
                 .get(&group)
                 .is_some_and(|(epoch, at, _)| *epoch == state.range.epoch && now - at < SPLIT_KEY_TTL_MS);
             if let Some(command) = self.urgent_command(metadata, replica, state, children.get(&group).copied()) {
-                leader_tasks.busy.insert(group);
+                tasks.busy.insert(group);
                 self.propose_for(replica, needs_ticket(metadata, state, &command), command);
             } else if may_transfer
                 && !state.is_splitting
@@ -147,20 +168,21 @@ impl Host {
                     .is_some_and(|record| self.transfer_to_preferred(replica, record, now))
             {
                 since.1 = now;
-                leader_tasks.transfers.insert(group, now);
-            } else if state.is_splitting || leader_tasks.busy.len() >= TASKS_MAX || self.is_sole_survivor() {
+                tasks.transfers.insert(group, now);
+            } else if state.is_splitting || tasks.busy.len() >= TASKS_MAX || is_sole_survivor(self.cluster, self.groups)
+            {
                 // REC-3: the keys that a survivor would sweep may be the last copy.
             } else if state.is_sweeping {
-                leader_tasks.busy.insert(group);
+                tasks.busy.insert(group);
                 self.propose_for(replica, false, Command::Sweep);
             } else if is_too_large(state, metadata.placement.split_bytes) && !is_measured {
-                leader_tasks.busy.insert(group);
-                let (split_key, epoch) = (find_split_key(self.link.clone(), state.clone()), state.range.epoch);
-                self.events
-                    .spawn(async move { Event::Partition(PartitionEvent::Measured(group, epoch, split_key.await)) });
+                tasks.busy.insert(group);
+                let (split_key, epoch) = (find_split_key(self.io.link.clone(), state.clone()), state.range.epoch);
+                self.io.events.spawn(async move {
+                    RaftEvent::Partition(PartitionEvent::Measured(group, epoch, split_key.await))
+                });
             }
         }
-        self.partitions.leader_tasks = leader_tasks;
     }
 
     /// Returns the command that raises the format level or advances a split, if one is due. Both are idempotent.
@@ -183,8 +205,8 @@ impl Host {
                 || metadata.partitions.get(&child).is_some_and(|record| !record.is_pending);
             return is_held.then_some(Command::EndSplit { child });
         }
-        if self.is_sole_survivor() {
-            let child = self.child_within(state).filter(|child| Some(child.group) > last)?;
+        if is_sole_survivor(self.cluster, self.groups) {
+            let child = child_within(self.states, state).filter(|child| Some(child.group) > last)?;
 
             return Some(Command::BeginSplit(Box::new(Split {
                 at: child.range.start.clone(),
@@ -192,7 +214,7 @@ impl Host {
                 members: Bytes::new(),
             })));
         }
-        if let Some(split) = super::survivors::missed_split(metadata, state, replica.raft().leading_term()?) {
+        if let Some(split) = missed_split(metadata, state, replica.raft().leading_term()?) {
             return Some(Command::BeginSplit(Box::new(split)));
         }
         let (child, record) = child.filter(|(child, _)| Some(*child) > last)?;
@@ -207,7 +229,7 @@ impl Host {
 
     fn propose_for(&self, replica: &Replica, needs_ticket: bool, command: Command) {
         let (group, proposals) = (replica.group(), replica.proposals().clone());
-        self.events.spawn(async move {
+        self.io.events.spawn(async move {
             let started = rt::now();
             let result = match needs_ticket {
                 true => proposals.execute_with_ticket(&command).await,
@@ -226,7 +248,7 @@ impl Host {
                 }
             };
             rt::sleep(pause).await;
-            Event::Partition(PartitionEvent::TaskFinished(group))
+            RaftEvent::Partition(PartitionEvent::TaskFinished(group))
         });
     }
 
@@ -243,17 +265,6 @@ impl Host {
         let preferred = record.leader.filter(|node| !follows || coordinator() == Some(*node));
         let voters = replica.raft().members().voter_sets().pop().unwrap_or_default();
         let targets = transfer::targets(record, &voters, replica.id(), preferred);
-        targets.into_iter().any(|node| self.transfer_group_to(replica, node, now))
-    }
-
-    pub(super) fn task_finished(&mut self, group: GroupId) {
-        self.partitions.leader_tasks.busy.remove(&group);
-        self.partitions.check.expire();
-    }
-
-    pub(super) fn measured(&mut self, group: GroupId, epoch: u64, split_key: Option<Bytes>) {
-        let now = self.now();
-        self.partitions.leader_tasks.split_keys.insert(group, (epoch, now, split_key));
-        self.task_finished(group);
+        targets.into_iter().any(|node| self.policy.transfer_group_to(replica, node, now))
     }
 }

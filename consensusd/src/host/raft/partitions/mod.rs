@@ -1,25 +1,29 @@
-//! Drives [`crate::partitions`]: each node's work on the partitions that it hosts or leads, and the coordinator's work
-//! on all of them.
+//! Drives [`crate::partitions`]: each node's work on the partitions that it hosts or leads.
 
 mod elections;
-mod etcd;
+pub(super) mod etcd;
 mod heartbeats;
 mod leader;
-mod recovery;
-mod reports;
+pub(super) mod recovery;
+pub(super) mod reports;
 mod sleep;
-mod survivors;
+pub(super) mod survivors;
 
-use crate::host::Host;
-use crate::host::events::Event;
-use crate::host::timer::Timer;
+use super::leadership::policy::LeaderPolicy;
+use crate::host::cluster::Cluster;
+use crate::host::events::{PartitionEvent, RaftEvent};
+use crate::host::groups::Groups;
+use crate::host::io::Io;
+use crate::host::tamperlock::TamperLock;
+use crate::host::timer::{Schedule, Timer};
 use crate::partitions::leaders::Leaders;
-use bytes::Bytes;
+use crate::replica::tickets::Tickets;
+use etcd::is_usable;
+use leader::LeaderHandler;
 use mareedb_ipc::wire::partition::PartitionState;
-use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
-use mareedb_ipc::wire::{GroupId, LogPosition};
-use std::collections::BTreeMap;
+use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Interval at which storaged is polled for partition sizes. It announces all other changes itself.
 const STATES_MS: u64 = 1_000;
@@ -30,144 +34,161 @@ const IDLE_CHECK_MS_MAX: u64 = 1_000;
 /// Check interval while a partition is being split and accepts no writes.
 const SPLITTING_CHECK_MS: u64 = 2;
 
-/// The result of a partition task.
-pub(in crate::host) enum PartitionEvent {
-    /// The partition states, or `None` if storaged did not return them.
-    States(Option<Vec<PartitionState>>),
-    /// A leader's task has finished.
-    TaskFinished(GroupId),
-    /// The split key that was measured for a partition at the given epoch.
-    Measured(GroupId, u64, Option<Bytes>),
-    /// A leader has responded to the coordinator. If it confirmed its membership, the event holds the position of the
-    /// membership entry and the metadata change counter at the time of the request.
-    LeaderResponded(GroupId, Option<(LogPosition, u64)>),
+/// The partition states that storaged last reported.
+pub(super) type PartitionStates = BTreeMap<GroupId, PartitionState>;
+
+/// Returns the interval of work on all partitions while there is nothing to do. It exceeds `usual_ms` if there are
+/// many partitions. Any change ends the wait early.
+pub(super) fn idle_interval_ms(cluster: &Cluster, usual_ms: u64) -> u64 {
+    (30 * cluster.batch_ms()).min(IDLE_CHECK_MS_MAX).max(usual_ms)
 }
 
 #[derive(Default)]
-pub(in crate::host) struct Partitions {
-    /// The partition states that storaged last reported.
-    states: BTreeMap<GroupId, PartitionState>,
+pub(crate) struct Partitions {
+    states: PartitionStates,
     is_reading: bool,
     read: Timer,
     check: Timer,
+    /// This is separate from `check`, which fires every few milliseconds during a split.
     tick: Timer,
-    pub(super) leaders: Leaders,
-    report: Timer,
+    leaders: Leaders,
     pending_changes: reports::PendingChanges,
     leader_tasks: leader::LeaderTasks,
     idle: sleep::Idle,
     heartbeats: heartbeats::Heartbeats,
     elections: elections::Elections,
-    pub(super) coordinator: super::coordinator::partitions::Coordinator,
-    /// The recovery of the meta group that an operator has requested from this node.
-    meta_takeover: Option<crate::replica::start::Takeover>,
-    /// Whether the survivor of a recovery has logged that it is missing a partition.
-    has_logged_gap: std::cell::Cell<bool>,
 }
 
 impl Partitions {
-    pub(in crate::host) fn state(&self, group: GroupId) -> Option<&PartitionState> {
-        self.states.get(&group)
+    pub(super) fn states(&self) -> &PartitionStates {
+        &self.states
     }
 
-    pub(in crate::host) fn leaders(&self) -> &Leaders {
+    pub(super) fn leaders(&self) -> &Leaders {
         &self.leaders
     }
 
-    pub(in crate::host) fn read_now(&mut self) {
+    pub(super) fn read_now(&mut self) {
         self.read.expire();
     }
 
-    pub(in crate::host) fn check_now(&mut self) {
+    pub(super) fn check_now(&mut self) {
         self.check.expire();
     }
-}
 
-impl Host {
-    /// Returns how long to defer work on all partitions after a change, so that one pass covers many changes.
-    pub(in crate::host) fn batch_ms(&self) -> u64 {
-        let metadata = self.cluster.metadata();
-        metadata.map_or(0, |metadata| metadata.partitions.len() as u64 / 10)
-    }
-
-    /// Returns the interval of work on all partitions while there is nothing to do. It exceeds `usual_ms` if there are
-    /// many partitions. Any change ends the wait early.
-    pub(in crate::host) fn idle_interval_ms(&self, usual_ms: u64) -> u64 {
-        (30 * self.batch_ms()).min(IDLE_CHECK_MS_MAX).max(usual_ms)
-    }
-
-    /// Runs the periodic work for this node's partitions.
-    pub(in crate::host) fn tick_partitions(&mut self, now: u64) {
-        // MEM-6: below this format level, a member may not understand the report frame.
-        let metadata = self.cluster.metadata();
-        let has_level = metadata.is_some_and(|metadata| metadata.cluster.level >= PARTITION_LEVEL)
-            || self.groups.partitions().next().is_some();
-        if self.bft.is_some() || !has_level {
-            return;
+    /// Polls storaged for the partition states.
+    pub(super) fn read_if_due(&mut self, io: &Io, groups: &Groups, now: u64) {
+        // storaged does not announce the first entry of the etcd group.
+        if !self.states.contains_key(&ETCD_GROUP) && groups.get(ETCD_GROUP).is_some_and(|own| own.raft().is_leader()) {
+            self.read.within(now, CHECK_MS);
         }
-        if self.is_etcd_state_awaited() {
-            self.partitions.read.within(now, CHECK_MS);
-        }
-        if !self.partitions.is_reading && self.partitions.read.fires(now, STATES_MS) {
-            self.partitions.is_reading = true;
-            let link = self.link.clone();
-            self.events.spawn(async move {
-                Event::Partition(PartitionEvent::States(match link.request(StorageRequest::Partitions).await {
+        if !self.is_reading && self.read.fires(now, STATES_MS) {
+            self.is_reading = true;
+            let link = io.link.clone();
+            io.events.spawn(async move {
+                RaftEvent::Partition(PartitionEvent::States(match link.request(StorageRequest::Partitions).await {
                     StorageResponse::Partitions(states) => Some(states),
                     _ => None,
                 }))
             });
         }
-        if self.partitions.check.is_due(now) {
-            let is_splitting = self.partitions.states.values().any(|state| state.is_splitting);
-            self.lead_partitions(now);
-            let next_ms = match (is_splitting, self.partitions.leader_tasks.is_transferring()) {
-                (true, _) => SPLITTING_CHECK_MS,
-                (_, true) => CHECK_MS,
-                _ => self.idle_interval_ms(CHECK_MS),
-            };
-            self.partitions.check.start(now, next_ms);
-        }
-        // This uses its own timer, because the checks above run every few milliseconds during a split.
-        let tick_ms = CHECK_MS.min(self.config.cluster.heartbeat_interval_ms());
-        if self.partitions.tick.fires(now, tick_ms) {
-            self.groups.awake_partitions().for_each(|replica| replica.raft().stop_timers());
-            let online = self.reporting_nodes(now);
-            self.update_sleep(&online, now);
-            self.groups.refresh_awake();
-            self.send_heartbeats(&online, now);
-            self.hold_elections(now);
-        }
-        self.report_if_due(now);
     }
 
-    pub(in crate::host) fn partition_event(&mut self, event: PartitionEvent) {
+    /// Starts the next task of each partition that this node leads.
+    pub(super) fn lead_if_due(
+        &mut self,
+        io: &Io,
+        cluster: &Cluster,
+        groups: &Groups,
+        policy: &LeaderPolicy<'_>,
+        now: u64,
+    ) {
+        if self.check.is_due(now) {
+            let is_splitting = self.states.values().any(|state| state.is_splitting);
+            LeaderHandler { io, cluster, groups, states: &self.states, policy }.lead(&mut self.leader_tasks, now);
+            let next_ms = match (is_splitting, self.leader_tasks.is_transferring()) {
+                (true, _) => SPLITTING_CHECK_MS,
+                (_, true) => CHECK_MS,
+                _ => idle_interval_ms(cluster, CHECK_MS),
+            };
+            self.check.start(now, next_ms);
+        }
+    }
+
+    /// Replaces Raft's timers: decides which partitions sleep, and runs the heartbeats and elections of the others.
+    pub(super) fn tick_if_due(
+        &mut self,
+        io: &Io,
+        cluster: &Cluster,
+        groups: &mut Groups,
+        tamperlock: &mut TamperLock,
+        now: u64,
+    ) {
+        let tick_ms = CHECK_MS.min(io.config.cluster.heartbeat_interval_ms());
+        if self.tick.fires(now, tick_ms) {
+            groups.awake_partitions().for_each(|replica| replica.raft().stop_timers());
+            let online = self.reporting_nodes(io, cluster, now);
+            self.idle.update_sleep(io, groups, &self.leaders, tamperlock, &online, now);
+            groups.refresh_awake();
+            self.heartbeats.send(io, groups, &self.leaders, &online, now);
+            self.elections.hold(io, cluster, groups, now);
+        }
+    }
+
+    /// Returns the nodes that have reported within the lease, including this one.
+    fn reporting_nodes(&self, io: &Io, cluster: &Cluster, now: u64) -> BTreeSet<NodeId> {
+        let lease = io.config.cluster.election_timeout_max_ms;
+        let members = cluster.members().iter().map(|member| member.id);
+        members.filter(|node| self.leaders.has_reported_within(*node, now, lease)).collect()
+    }
+
+    /// Marks the member at `addr` as down after it refused a connection.
+    pub(super) fn leader_down(&mut self, io: &Io, cluster: &Cluster, addr: &str) {
+        let members = cluster.members().iter().map(|member| member.id);
+        for node in members.filter(|node| io.rpc.addresses().get(*node).is_some_and(|at| at == addr)) {
+            self.leaders.node_down(node);
+        }
+        self.tick.expire();
+    }
+
+    pub(super) fn handle_event(
+        &mut self,
+        io: &Io,
+        cluster: &Cluster,
+        tickets: &Tickets,
+        schedule: &mut Schedule,
+        event: PartitionEvent,
+    ) {
         match event {
             PartitionEvent::States(states) => {
-                self.partitions.is_reading = false;
+                self.is_reading = false;
                 let Some(states) = states else { return };
                 // After a recovery of the meta group, its ceiling may be below revisions that have been issued.
                 if let Some(clock) = states.iter().filter_map(|state| state.ticket_clock).max() {
-                    self.tickets.on_partition_clock(clock);
+                    tickets.on_partition_clock(clock);
                 }
-                let before = std::mem::replace(
-                    &mut self.partitions.states,
-                    states.into_iter().map(|state| (state.group, state)).collect(),
-                );
-                let phase = |state: &PartitionState| {
-                    (state.group, state.last_split, state.is_splitting, etcd::is_usable(state))
-                };
-                if !before.values().map(phase).eq(self.partitions.states.values().map(phase)) {
+                let before =
+                    std::mem::replace(&mut self.states, states.into_iter().map(|state| (state.group, state)).collect());
+                let phase =
+                    |state: &PartitionState| (state.group, state.last_split, state.is_splitting, is_usable(state));
+                if !before.values().map(phase).eq(self.states.values().map(phase)) {
                     // A child replica may need to be started.
-                    let (now, batch_ms) = (self.now(), self.batch_ms());
-                    self.maintenance.within(now, batch_ms);
-                    self.partitions.check.within(now, batch_ms);
-                    self.report_soon(now);
+                    let (now, batch_ms) = (io.now(), cluster.batch_ms());
+                    schedule.maintenance.within(now, batch_ms);
+                    self.check.within(now, batch_ms);
+                    schedule.partition_report.within(now, batch_ms);
                 }
             }
             PartitionEvent::TaskFinished(group) => self.task_finished(group),
-            PartitionEvent::Measured(group, epoch, split_key) => self.measured(group, epoch, split_key),
-            PartitionEvent::LeaderResponded(group, confirmed) => self.leader_responded(group, confirmed),
+            PartitionEvent::Measured(group, epoch, split_key) => {
+                self.leader_tasks.measured(group, epoch, split_key, io.now());
+                self.task_finished(group);
+            }
         }
+    }
+
+    fn task_finished(&mut self, group: GroupId) {
+        self.leader_tasks.finished(group);
+        self.check.expire();
     }
 }

@@ -1,7 +1,14 @@
 //! Sends and receives the reports of partition leaders ([`crate::messages::partition_report`]).
 
-use super::etcd;
-use crate::host::Host;
+use super::Partitions;
+use super::etcd::{is_usable, own_etcd_settings};
+use super::heartbeats::send_requested_heartbeats;
+use super::survivors::survivors;
+use crate::host::cluster::Cluster;
+use crate::host::groups::Groups;
+use crate::host::io::Io;
+use crate::host::tamperlock::TamperLock;
+use crate::host::timer::Schedule;
 use crate::messages::partition_report::{PartitionReport, PartitionReports, ReportedReplica};
 use crate::raft::Status;
 use crate::replica::Replica;
@@ -47,16 +54,26 @@ fn responding_learners(status: &Status) -> impl Iterator<Item = (ReplicaId, Node
     members.filter(move |(id, _)| !voters.contains(id) && has_responded(id))
 }
 
-impl Host {
-    /// Returns the partition settings in this node's configuration.
-    pub(crate) fn own_partition_settings(&self) -> PartitionSettings {
-        let cluster = &self.config.cluster;
-        PartitionSettings {
-            spread: (cluster.placement == Placement::Spread).then_some(cluster.replication_factor),
-            split_bytes: cluster.split_bytes,
-        }
+/// Returns the partition settings in this node's configuration.
+pub(crate) fn own_partition_settings(io: &Io) -> PartitionSettings {
+    let cluster = &io.config.cluster;
+    PartitionSettings {
+        spread: (cluster.placement == Placement::Spread).then_some(cluster.replication_factor),
+        split_bytes: cluster.split_bytes,
     }
+}
 
+/// Exchanges partition reports with the other members.
+pub(crate) struct ReportHandler<'a> {
+    pub io: &'a Io,
+    pub cluster: &'a Cluster,
+    pub groups: &'a Groups,
+    pub partitions: &'a mut Partitions,
+    pub tamperlock: &'a mut TamperLock,
+    pub schedule: &'a mut Schedule,
+}
+
+impl ReportHandler<'_> {
     /// Builds a partition's report. Returns `None` unless the replica is certain that it leads.
     fn report_of(
         &self,
@@ -66,11 +83,11 @@ impl Host {
         now: u64,
     ) -> Option<PartitionReport> {
         let (raft, group) = (replica.raft(), replica.group());
-        let (term, state) = (raft.leading_term()?, self.partitions.state(group)?);
+        let (term, state) = (raft.leading_term()?, self.partitions.states.get(&group)?);
         let committed = status.committed.filter(|at| at.term == term)?;
-        if !etcd::is_usable(state)
+        if !is_usable(state)
             || !raft.has_contact()
-            || !crate::host::view::has_quorum(replica, status, self.config.cluster.election_timeout_max_ms)
+            || !crate::host::view::has_quorum(replica, status, self.io.config.cluster.election_timeout_max_ms)
         {
             return None;
         }
@@ -82,13 +99,13 @@ impl Host {
                 let most = lags.entry(node).or_default();
                 *most = self.groups.ages().lag(group, matched, now).max(*most);
             }
-            let is_caught_up = id == status.id || self.is_caught_up(group, matched, status.last, now);
+            let is_caught_up = id == status.id || self.groups.is_caught_up(group, matched, status.last, now);
             ReportedReplica {
                 id,
                 node,
                 is_caught_up: is_caught_up
                     && !self.tamperlock.is_quarantined_in(group, node)
-                    && (votes || !self.awaits_seal(group, node)),
+                    && (votes || !self.tamperlock.awaits_seal(self.cluster, self.groups, group, node)),
             }
         };
         let replicas = status.members.all().map(|(id, location)| (id, location.node)).map(member).collect();
@@ -112,11 +129,12 @@ impl Host {
         })
     }
 
-    pub(super) fn report_if_due(&mut self, now: u64) {
-        let (Some(me), true) = (self.cluster.my_id(), self.partitions.report.is_due(now)) else {
+    pub(crate) fn report_if_due(&mut self, now: u64) {
+        let (Some(me), true) = (self.cluster.my_id(), self.schedule.partition_report.is_due(now)) else {
             return;
         };
-        let behind = self.partitions_behind(now);
+        let Partitions { heartbeats, leaders, .. } = self.partitions;
+        let behind = heartbeats.partitions_behind(self.io, self.cluster, self.groups, leaders, now);
         let (mut lags, mut partitions, mut changes) = (BTreeMap::new(), Vec::new(), Vec::new());
         for replica in self.groups.partitions().filter(|replica| replica.raft().is_leader()) {
             let status = replica.status();
@@ -136,34 +154,28 @@ impl Host {
             partitions.extend(report);
         }
         let reports = PartitionReports {
-            run: self.announcer.run(),
-            settings: self.own_partition_settings(),
+            run: self.io.run,
+            settings: own_partition_settings(self.io),
             lags: lags.into_iter().collect(),
             partitions,
             behind,
-            etcd: self.own_etcd_settings(),
-            survivors: self.survivors(now),
+            etcd: own_etcd_settings(self.io),
+            survivors: survivors(self.cluster, self.groups, &self.partitions.leaders, self.tamperlock, now),
         };
         let frame = Frame::PartitionReports(reports.encode());
-        for addr in self.member_addrs() {
-            self.rpc.send(&addr, &frame);
+        for addr in self.cluster.member_addrs() {
+            self.io.rpc.send(&addr, &frame);
         }
-        let mut next_ms = REPORT_MS.min(self.config.cluster.election_timeout_max_ms * 3 / 10);
+        let mut next_ms = REPORT_MS.min(self.io.config.cluster.election_timeout_max_ms * 3 / 10);
         if self.partitions.pending_changes.update(changes, now) {
-            next_ms = next_ms.min(BUSY_REPORT_MS + self.batch_ms());
+            next_ms = next_ms.min(BUSY_REPORT_MS + self.cluster.batch_ms());
         }
-        self.partitions.report.start(now, next_ms);
+        self.schedule.partition_report.start(now, next_ms);
         self.handle_partition_reports(me, reports, now);
     }
 
-    /// Schedules the next report early, after a leadership change.
-    pub(crate) fn report_soon(&mut self, now: u64) {
-        let batch_ms = self.batch_ms();
-        self.partitions.report.within(now, batch_ms);
-    }
-
     /// Handles a member's report.
-    pub(crate) fn partition_reports_received(&mut self, node: NodeId, bytes: &[u8], now: u64) {
+    pub(crate) fn received(&mut self, node: NodeId, bytes: &[u8], now: u64) {
         match PartitionReports::decode(bytes) {
             Ok(reports) => self.handle_partition_reports(node, reports, now),
             Err(error) => tracing::warn!(%node, %error, "dropping a malformed partition report"),
@@ -172,7 +184,7 @@ impl Host {
 
     fn handle_partition_reports(&mut self, node: NodeId, reports: PartitionReports, now: u64) {
         if Some(node) != self.cluster.my_id() {
-            self.send_requested_heartbeats(&reports.behind);
+            send_requested_heartbeats(self.groups, &reports.behind);
         }
         // This includes the node's own report, because a leader may step down as soon as it wakes.
         for report in &reports.partitions {
@@ -183,19 +195,10 @@ impl Host {
         }
         let has_records = self.cluster.metadata().is_some_and(|metadata| !metadata.partitions.is_empty());
         if self.partitions.leaders.update(node, reports, now) && has_records {
-            let batch_ms = self.batch_ms();
-            self.announcer.build_within(now, batch_ms);
-            self.reconcile_within(now, batch_ms);
+            let batch_ms = self.cluster.batch_ms();
+            self.schedule.view.within(now, batch_ms);
+            self.schedule.reconcile.within(now, batch_ms);
         }
-    }
-
-    /// Marks the member at `addr` as down after it refused a connection.
-    pub(crate) fn leader_down(&mut self, addr: &str) {
-        let members = self.cluster.members().iter().map(|member| member.id);
-        for node in members.filter(|node| self.rpc.addresses().get(*node).is_some_and(|at| at == addr)) {
-            self.partitions.leaders.node_down(node);
-        }
-        self.partitions.tick.expire();
     }
 }
 

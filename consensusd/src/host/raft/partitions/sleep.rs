@@ -2,8 +2,10 @@
 //! left. A follower sleeps for as long as its leader keeps reporting that it is asleep.
 
 use super::heartbeats::{has_committed_all, is_up_to_date};
-use crate::host::Host;
+use crate::host::groups::Groups;
+use crate::host::io::Io;
 use crate::host::tamperlock::TamperLock;
+use crate::partitions::leaders::Leaders;
 use crate::replica::Replica;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use mareedb_ipc::world::{Failpoint, failpoint};
@@ -48,19 +50,19 @@ fn is_chain_settled(
         || failpoint(Failpoint::SleepsUnconfirmed)
 }
 
-impl Host {
-    /// Returns the nodes that have reported within the lease, including this one.
-    pub(super) fn reporting_nodes(&self, now: u64) -> BTreeSet<NodeId> {
-        let lease = self.config.cluster.election_timeout_max_ms;
-        let members = self.cluster.members().iter().map(|member| member.id);
-        members.filter(|node| self.partitions.leaders.has_reported_within(*node, now, lease)).collect()
-    }
-
-    pub(super) fn update_sleep(&mut self, online: &BTreeSet<NodeId>, now: u64) {
-        let lease = self.config.cluster.election_timeout_max_ms;
-        let (leaders, idle) = (&self.partitions.leaders, &mut self.partitions.idle);
-        let have_changed = *online != idle.online;
-        for replica in self.groups.partitions() {
+impl Idle {
+    pub(super) fn update_sleep(
+        &mut self,
+        io: &Io,
+        groups: &Groups,
+        leaders: &Leaders,
+        tamperlock: &mut TamperLock,
+        online: &BTreeSet<NodeId>,
+        now: u64,
+    ) {
+        let lease = io.config.cluster.election_timeout_max_ms;
+        let have_changed = *online != self.online;
+        for replica in groups.partitions() {
             let (raft, group) = (replica.raft(), replica.group());
             let is_used = raft.take_use();
             let report = leaders.current(group, now, lease).map(|(_, report)| report);
@@ -69,17 +71,17 @@ impl Host {
                 if own.term != report.term {
                     false
                 } else if own.leader == Some(replica.id()) {
-                    let used_at = idle.used_at.entry(group).or_insert(now);
+                    let used_at = self.used_at.entry(group).or_insert(now);
                     if is_used {
                         *used_at = now;
                     }
                     if raft.is_asleep() && !have_changed {
                         // Reports expire when this process is paused, which must not wake all partitions.
-                        is_chain_settled(replica, &self.tamperlock, online, None)
+                        is_chain_settled(replica, tamperlock, online, None)
                     } else {
                         now - *used_at >= IDLE_MS
                             && has_nothing_to_do(replica, online)
-                            && is_chain_settled(replica, &self.tamperlock, online, Some(now))
+                            && is_chain_settled(replica, tamperlock, online, Some(now))
                     }
                 } else {
                     let has_applied = || replica.applied().map(|at| at.index) >= Some(report.committed);
@@ -94,9 +96,9 @@ impl Host {
             }
         }
         if have_changed {
-            idle.online.clone_from(online);
+            self.online.clone_from(online);
             // The chain status of a sleeping group must also show which nodes are offline.
-            self.tamperlock.poll_now();
+            tamperlock.poll_now();
         }
     }
 }

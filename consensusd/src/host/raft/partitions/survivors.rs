@@ -1,11 +1,15 @@
 //! This node's part in the recovery of a single group ([`crate::partitions::recovery`]).
 
 use crate::bootstrap::Bootstrap;
-use crate::host::Host;
+use crate::host::cluster::Cluster;
+use crate::host::groups::Groups;
+use crate::host::io::Io;
+use crate::host::tamperlock::TamperLock;
 use crate::members::requests::precondition_failed;
 use crate::members::{InitialCluster, Metadata};
 use crate::messages::partition_report::Survivor;
 use crate::messages::raft::{era, next_era};
+use crate::partitions::leaders::Leaders;
 use crate::partitions::recovery::{self, Online};
 use crate::partitions::steps;
 use crate::replica::Replica;
@@ -30,56 +34,73 @@ pub(super) fn missed_split(metadata: &Metadata, state: &PartitionState, term: u6
     Some(Split { at: record.start.clone(), child: *child, members: Bytes::new() })
 }
 
-impl Host {
-    fn is_node_online(&self, node: NodeId, now: u64) -> bool {
-        Some(node) == self.cluster.my_id()
-            || self.rpc.addresses().get(node).is_some_and(|addr| self.peers.is_online(&addr, now))
-    }
+/// Returns the error for a recovery of the meta group in a cluster without partitions.
+pub(crate) fn no_partitions() -> MembersError {
+    precondition_failed("this node knows of no partitions", OFFLINE_RECOVERY)
+}
 
-    /// Returns this node's replicas whose groups may need a recovery.
-    pub(super) fn survivors(&self, now: u64) -> Vec<Survivor> {
-        let Some(metadata) = self.cluster.metadata().filter(|metadata| !metadata.partitions.is_empty()) else {
-            return Vec::new();
-        };
-        let is_offline = |node: NodeId| metadata.is_removed(node) || !self.is_node_online(node, now);
-        let is_at_risk = |replica: &&Replica| match metadata.partitions.get(&replica.group()) {
-            Some(record) => {
-                self.partitions.leaders.current(replica.group(), now, OFFLINE_MS).is_none()
-                    && record.replicas.iter().any(|it| is_offline(it.node))
-            }
-            None => replica.group().is_meta() && metadata.current_nodes().any(|(id, _)| is_offline(*id)),
-        };
-        let survivor = |replica: &Replica| {
-            let members = replica.raft().members();
-            let nodes = |set: Vec<ReplicaId>| set.iter().filter_map(|id| Some(members.location(*id)?.node)).collect();
-            Survivor {
-                group: replica.group(),
-                replica: replica.id(),
-                last: replica.log().last().max(replica.applied()),
-                is_intact: self.tamperlock.quarantine(replica.group()).is_none(),
-                voters: members.voter_sets().into_iter().map(nodes).collect(),
-            }
-        };
-        self.groups.all().filter(is_at_risk).map(survivor).collect()
-    }
+/// Returns this node's replicas whose groups may need a recovery.
+pub(super) fn survivors(
+    cluster: &Cluster,
+    groups: &Groups,
+    leaders: &Leaders,
+    tamperlock: &TamperLock,
+    now: u64,
+) -> Vec<Survivor> {
+    let Some(metadata) = cluster.metadata().filter(|metadata| !metadata.partitions.is_empty()) else {
+        return Vec::new();
+    };
+    let is_offline = |node: NodeId| metadata.is_removed(node) || !cluster.is_node_online(node, now);
+    let is_at_risk = |replica: &&Replica| match metadata.partitions.get(&replica.group()) {
+        Some(record) => {
+            leaders.current(replica.group(), now, OFFLINE_MS).is_none()
+                && record.replicas.iter().any(|it| is_offline(it.node))
+        }
+        None => replica.group().is_meta() && metadata.current_nodes().any(|(id, _)| is_offline(*id)),
+    };
+    let survivor = |replica: &Replica| {
+        let members = replica.raft().members();
+        let nodes = |set: Vec<ReplicaId>| set.iter().filter_map(|id| Some(members.location(*id)?.node)).collect();
+        Survivor {
+            group: replica.group(),
+            replica: replica.id(),
+            last: replica.log().last().max(replica.applied()),
+            is_intact: tamperlock.quarantine(replica.group()).is_none(),
+            voters: members.voter_sets().into_iter().map(nodes).collect(),
+        }
+    };
+    groups.all().filter(is_at_risk).map(survivor).collect()
+}
 
-    pub(crate) fn online_survivors(&self, now: u64) -> Online<'_> {
-        let nodes = self.cluster.members().iter().map(|member| member.id).filter(|id| self.is_node_online(*id, now));
-        nodes.map(|node| (node, self.partitions.leaders.survivors(node, now, OFFLINE_MS))).collect()
-    }
+pub(crate) fn online_survivors<'a>(cluster: &Cluster, leaders: &'a Leaders, now: u64) -> Online<'a> {
+    let nodes = cluster.members().iter().map(|member| member.id).filter(|id| cluster.is_node_online(*id, now));
+    nodes.map(|node| (node, leaders.survivors(node, now, OFFLINE_MS))).collect()
+}
 
+/// The recoveries in which a local replica takes over its group. Those of partitions are listed in the metadata.
+#[derive(Default)]
+pub(crate) struct Takeovers {
+    /// The recovery of the meta group that an operator has requested from this node.
+    meta: Option<Takeover>,
+}
+
+impl Takeovers {
     /// Makes this node the meta group's only voter. The online members follow it, and the coordinator removes the rest.
-    pub(crate) fn recover_meta(&mut self, lost: &[String], now: u64) -> Result<(), MembersError> {
-        let metadata = self.cluster.metadata().filter(|metadata| metadata.has_native_records());
-        let metadata =
-            metadata.ok_or_else(|| precondition_failed("this node knows of no partitions", OFFLINE_RECOVERY))?;
-        let online = self.online_survivors(now);
+    pub(crate) fn recover_meta(
+        &mut self,
+        cluster: &Cluster,
+        leaders: &Leaders,
+        lost: &[String],
+        now: u64,
+    ) -> Result<(), MembersError> {
+        let metadata = cluster.metadata().filter(|metadata| metadata.has_native_records()).ok_or_else(no_partitions)?;
+        let online = online_survivors(cluster, leaders, now);
         // This node could not tell the result from an unfinished recovery of the whole cluster.
-        if online.len() == 1 && self.cluster.bootstrap().and_then(Bootstrap::recovered_from).is_some() {
+        if online.len() == 1 && cluster.bootstrap().and_then(Bootstrap::recovered_from).is_some() {
             return Err(precondition_failed("this node is again the only survivor", OFFLINE_RECOVERY));
         }
         let (node, survivor) = recovery::choose(metadata, &online, META_GROUP, lost)?;
-        if Some(node) != self.cluster.my_id() {
+        if Some(node) != cluster.my_id() {
             let info = &metadata.nodes[&node].info;
             return Err(precondition_failed(
                 format!("the meta group must continue from {}", info.name),
@@ -87,34 +108,33 @@ impl Host {
             ));
         }
         let replicas = online.keys().map(|node| (InitialCluster::replica(META_GROUP, *node), *node));
-        self.partitions.meta_takeover = Some(Takeover {
+        self.meta = Some(Takeover {
             term: next_era(survivor.last.map_or(0, |last| last.term)),
             members: steps::membership(metadata, vec![[survivor.replica].into()], replicas),
         });
-        self.start_takeovers();
         Ok(())
     }
 
     /// Returns the recovery that this node's replica of a group has been chosen for. It may already be done.
-    pub(crate) fn takeover(&self, group: GroupId) -> Option<Takeover> {
+    pub(crate) fn get(&self, cluster: &Cluster, groups: &Groups, group: GroupId) -> Option<Takeover> {
         if group.is_meta() {
-            return self.partitions.meta_takeover.clone();
+            return self.meta.clone();
         }
-        let (metadata, me) = self.cluster.metadata().zip(self.cluster.my_id())?;
+        let (metadata, me) = cluster.metadata().zip(cluster.my_id())?;
         let (replica, term) = *metadata.recoveries.get(&group)?;
         let members = steps::membership(metadata, vec![[replica].into()], [(replica, me)].into_iter());
-        (self.groups.registered(group) == Some(replica)).then_some(Takeover { term, members })
+        (groups.registered(group) == Some(replica)).then_some(Takeover { term, members })
     }
 
     /// Restarts the replicas that have yet to take over their groups.
-    pub(crate) fn start_takeovers(&mut self) {
-        let recovering = self.cluster.metadata().into_iter().flat_map(|metadata| metadata.recoveries.keys().copied());
+    pub(crate) fn start(&self, io: &Io, cluster: &Cluster, groups: &mut Groups) {
+        let recovering = cluster.metadata().into_iter().flat_map(|metadata| metadata.recoveries.keys().copied());
         for group in Vec::from_iter(recovering.chain([META_GROUP])) {
-            if let Some((takeover, replica)) = self.takeover(group).zip(self.groups.get(group))
+            if let Some((takeover, replica)) = self.get(cluster, groups, group).zip(groups.get(group))
                 && takeover.is_due(replica.log().last().max(replica.applied()))
             {
                 tracing::warn!("recovering {group} from this node's replica; later writes of the lost nodes are lost");
-                self.restart_group(group);
+                groups.restart(io, group);
             }
         }
     }

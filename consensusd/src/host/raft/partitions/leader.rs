@@ -39,16 +39,29 @@ const TRANSFER_AFTER: u64 = 2;
 /// Maximum number of concurrent leadership transfers.
 const TRANSFERS_MAX: usize = 8;
 
+/// The state of one partition that this node leads or has led.
+struct LedPartition {
+    term: u64,
+    /// When the term started, or when a transfer was last attempted.
+    since: u64,
+    measurement: Option<Measurement>,
+}
+
+/// The result of a search for a partition's split key.
+struct Measurement {
+    epoch: u64,
+    at: u64,
+    split_key: Option<Bytes>,
+}
+
+/// The partitions that this node leads, and the work that counts towards the node's limits.
 #[derive(Default)]
 pub(super) struct LeaderTasks {
+    led: BTreeMap<GroupId, LedPartition>,
     /// Partitions with a running task.
     busy: BTreeSet<GroupId>,
-    /// The term in which this node leads each partition, and the time of its start or of the last transfer attempt.
-    terms: BTreeMap<GroupId, (u64, u64)>,
     /// The start time of each leadership transfer in progress.
     transfers: BTreeMap<GroupId, u64>,
-    /// The epoch, measurement time and split key of each measured partition.
-    split_keys: BTreeMap<GroupId, (u64, u64, Option<Bytes>)>,
 }
 
 impl LeaderTasks {
@@ -57,7 +70,9 @@ impl LeaderTasks {
     }
 
     pub(super) fn measured(&mut self, group: GroupId, epoch: u64, split_key: Option<Bytes>, now: u64) {
-        self.split_keys.insert(group, (epoch, now, split_key));
+        if let Some(led) = self.led.get_mut(&group) {
+            led.measurement = Some(Measurement { epoch, at: now, split_key });
+        }
     }
 
     pub(super) fn is_transferring(&self) -> bool {
@@ -66,7 +81,7 @@ impl LeaderTasks {
 
     /// Returns the key that halves a partition, if the partition is too large.
     pub(super) fn split_key(&self, state: &PartitionState, split_bytes: u64) -> Option<Bytes> {
-        let (epoch, _, split_key) = self.split_keys.get(&state.group)?;
+        let Measurement { epoch, split_key, .. } = self.led.get(&state.group)?.measurement.as_ref()?;
         split_key.clone().filter(|_| *epoch == state.range.epoch && is_too_large(state, split_bytes))
     }
 }
@@ -144,19 +159,17 @@ impl LeaderHandler<'_> {
             let (Some(term), Some(state)) = (replica.raft().leading_term(), self.states.get(&group)) else {
                 continue;
             };
-            let since = tasks.terms.entry(group).or_insert((term, now));
-            if since.0 != term {
-                *since = (term, now);
+            let led = tasks.led.entry(group).or_insert(LedPartition { term, since: now, measurement: None });
+            if led.term != term {
+                (led.term, led.since) = (term, now);
             }
             if tasks.busy.contains(&group) {
                 continue;
             }
             let may_transfer = tasks.transfers.len() < TRANSFERS_MAX
-                && now - since.1 >= TRANSFER_AFTER * self.io.config.cluster.election_timeout_max_ms;
-            let is_measured = tasks
-                .split_keys
-                .get(&group)
-                .is_some_and(|(epoch, at, _)| *epoch == state.range.epoch && now - at < SPLIT_KEY_TTL_MS);
+                && now - led.since >= TRANSFER_AFTER * self.io.config.cluster.election_timeout_max_ms;
+            let is_current = |it: &Measurement| it.epoch == state.range.epoch && now - it.at < SPLIT_KEY_TTL_MS;
+            let is_measured = led.measurement.as_ref().is_some_and(is_current);
             if let Some(command) = self.urgent_command(metadata, replica, state, children.get(&group).copied()) {
                 tasks.busy.insert(group);
                 self.propose_for(replica, needs_ticket(metadata, state, &command), command);
@@ -167,7 +180,7 @@ impl LeaderHandler<'_> {
                     .get(&group)
                     .is_some_and(|record| self.transfer_to_preferred(replica, record, now))
             {
-                since.1 = now;
+                led.since = now;
                 tasks.transfers.insert(group, now);
             } else if state.is_splitting || tasks.busy.len() >= TASKS_MAX || is_sole_survivor(self.cluster, self.groups)
             {

@@ -1,8 +1,9 @@
-//! Checks the rules of ARCHITECTURE.md: some libraries are confined to one folder, and links between pages are valid.
+//! Checks the rules of ARCHITECTURE.md: some libraries are confined to one folder, the main loop of consensusd stays
+//! divided into parts, and links between pages are valid.
 
 use mareedb_ipc::planted;
 use mareedb_testbed::release::Release;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// Libraries that are confined to the listed folders, so that they are easy to replace.
@@ -60,6 +61,49 @@ fn libraries_are_used_only_in_their_folders() {
         }
     }
     assert!(violations.is_empty(), "{violations:#?}");
+}
+
+/// `Host` only connects the parts of consensusd's main loop, and no other type gives access to all of them.
+#[test]
+fn the_main_loop_stays_divided_into_parts() {
+    const IMPL_FILES_MAX: usize = 5;
+    const BORROWS_MAX: usize = 7;
+    const MUTABLE_BORROWS_MAX: usize = 3;
+    /// The files that may name `Node`, which holds all of the node's parts.
+    const WIRING: [&str; 4] = ["node.rs", "main_loop/", "raft/mod.rs", "bft/mod.rs"];
+
+    fn words(text: &str) -> impl Iterator<Item = &str> {
+        text.split(|c: char| !c.is_alphanumeric() && c != '_')
+    }
+    let mut impl_files: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for path in files(".rs") {
+        let name = relative(&path);
+        let Some(name) = name.strip_prefix("consensusd/src/host/") else { continue };
+        let text = std::fs::read_to_string(&path).expect("the source file should be readable");
+        let lines = text.lines().take_while(|line| *line != "mod tests {");
+        let lines: Vec<&str> = lines.filter(|line| !line.trim_start().starts_with("//")).collect();
+        let is_wiring = WIRING.iter().any(|prefix| name.starts_with(prefix));
+        for (at, line) in lines.iter().enumerate() {
+            assert!(is_wiring || words(line).all(|word| word != "Node"), "{name} must name the parts that it uses");
+            if line.starts_with("impl") {
+                let target = line.rsplit(" for ").next().unwrap_or(line);
+                let target = words(target).find(|word| word.len() > 1 && word.starts_with(char::is_uppercase));
+                impl_files.entry(target.unwrap_or(line).to_owned()).or_default().insert(name.to_owned());
+            }
+            // The view is a pure function of its sources, which are values and not parts.
+            if line.contains("struct ") && line.ends_with('{') && !name.starts_with("view/") {
+                let fields = lines[at..].iter().take_while(|line| line.trim() != "}");
+                let borrows: Vec<_> = fields.filter(|field| field.contains("&'")).collect();
+                let mutable = borrows.iter().filter(|field| field.contains(" mut ")).count();
+                assert!(borrows.len() <= BORROWS_MAX && mutable <= MUTABLE_BORROWS_MAX, "{name}: {line} {borrows:#?}");
+            }
+        }
+    }
+    assert!(impl_files.contains_key("Host") && !impl_files.contains_key("Node"), "{impl_files:#?}");
+    for (target, files) in impl_files {
+        let max = if target.ends_with("Mode") { 1 } else { IMPL_FILES_MAX };
+        assert!(files.len() <= max, "{target} is implemented in more than {max} files: {files:#?}");
+    }
 }
 
 /// SEC-16: no behaviour depends on the licence. Nodes store its text, and one file parses it for the status.

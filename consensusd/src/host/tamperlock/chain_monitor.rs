@@ -89,9 +89,9 @@ impl ChainMonitor {
     /// describe the node's previous replica, and would let the new one vote without a seal.
     pub(super) fn learner_responded(&mut self, node: NodeId, replica: ReplicaId) {
         let is_first_response = self.learners.insert(node, replica) != Some(replica);
-        planted!(PreviousReportCounts => return);
         // A quarantine stays known, because it can only delay the vote.
         let is_serving = self.last_report_of(node).is_some_and(ChainReport::is_serving);
+        planted!(PreviousReportCounts => return);
         if is_first_response && is_serving {
             self.reported.remove(&node);
         }

@@ -29,6 +29,23 @@ pub struct PartitionReports {
     /// message ends before this field if there are none. Added in release 0.4.
     #[serde(skip)]
     pub survivors: Vec<Survivor>,
+    /// The splits of these partitions that a recovery of the meta group has lost. The message ends before this field if
+    /// there are none. Added in release 0.4.
+    #[serde(skip)]
+    pub unrecorded: Vec<UnrecordedSplit>,
+}
+
+/// A split that a partition has begun, and whose child has no record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnrecordedSplit {
+    /// The partition that was split.
+    pub parent: GroupId,
+    /// The new partition.
+    pub child: GroupId,
+    /// The first key of the new partition.
+    pub at: Bytes,
+    /// Whether the sender still has the new partition's initial state.
+    pub is_cloneable: bool,
 }
 
 /// A replica from which its group could be recovered.
@@ -126,10 +143,11 @@ impl PartitionReport {
 impl PartitionReports {
     /// Encodes the reports for a frame.
     pub fn encode(&self) -> Bytes {
-        match (&self.etcd, &self.survivors[..]) {
-            (None, []) => encode(self),
-            (etcd, []) => encode(&(self, etcd)),
-            (etcd, survivors) => encode(&(self, etcd, survivors)),
+        match (&self.etcd, &self.survivors[..], &self.unrecorded[..]) {
+            (None, [], []) => encode(self),
+            (etcd, [], []) => encode(&(self, etcd)),
+            (etcd, survivors, []) => encode(&(self, etcd, survivors)),
+            (etcd, survivors, unrecorded) => encode(&(self, etcd, survivors, unrecorded)),
         }
         .into()
     }
@@ -141,7 +159,8 @@ impl PartitionReports {
     pub fn decode(bytes: &[u8]) -> Result<PartitionReports, WireError> {
         let (reports, rest): (PartitionReports, _) = decode_first(bytes)?;
         let (etcd, rest) = if rest.is_empty() { (None, rest) } else { decode_first(rest)? };
-        let survivors = if rest.is_empty() { Vec::new() } else { decode_first(rest)?.0 };
-        Ok(PartitionReports { etcd, survivors, ..reports })
+        let (survivors, rest) = if rest.is_empty() { (Vec::new(), rest) } else { decode_first(rest)? };
+        let unrecorded = if rest.is_empty() { Vec::new() } else { decode_first(rest)?.0 };
+        Ok(PartitionReports { etcd, survivors, unrecorded, ..reports })
     }
 }

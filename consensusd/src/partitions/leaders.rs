@@ -1,7 +1,7 @@
 //! Tracks the nodes' reports on the partitions that they lead.
 
 use super::Reports;
-use crate::messages::partition_report::{EtcdSettings, PartitionReport, PartitionReports, Survivor};
+use crate::messages::partition_report::{EtcdSettings, PartitionReport, PartitionReports, Survivor, UnrecordedSplit};
 use crate::rpc::peers::OFFLINE_MS;
 use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::{GroupId, NodeId};
@@ -93,6 +93,12 @@ impl Leaders {
     pub fn survivors(&self, node: NodeId, now: u64, within_ms: u64) -> &[Survivor] {
         let last = self.nodes.get(&node).filter(|_| self.has_reported_within(node, now, within_ms));
         last.map_or(&[], |(message, _)| &message.survivors)
+    }
+
+    /// Returns the unrecorded splits that online nodes report.
+    pub fn unrecorded(&self, now: u64) -> impl Iterator<Item = (NodeId, &UnrecordedSplit)> {
+        let online = self.nodes.iter().filter(move |(node, _)| self.has_reported_within(**node, now, OFFLINE_MS));
+        online.flat_map(|(node, (message, _))| message.unrecorded.iter().map(|split| (*node, split)))
     }
 
     /// A node's largest lag in the partitions in which it votes, in milliseconds.

@@ -7,6 +7,7 @@
 pub mod etcd;
 mod leader_balance;
 pub mod leaders;
+pub mod meta_recovery;
 pub mod plan;
 pub mod recovery;
 pub mod requests;

@@ -267,6 +267,8 @@ faults! {
     LeaderWaitsUnlimited,
     LeaseKeysUnchecked,
     LostReplicaAnswered,
+    /// A recovered meta group reuses the ids of the changes that it has lost (REC-7).
+    LostIdsReused,
     MajorityRecovered,
     MetadataForgotten,
     NoGracePeriod,

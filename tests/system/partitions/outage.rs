@@ -2,11 +2,12 @@
 
 use super::leases::{grant, put_with};
 use super::{await_partitions, cli, client_at, run_ok};
-use crate::support::{TIMEOUT, TestCluster, healthy, poll_until, test_cluster};
+use crate::support::{TIMEOUT, TestCluster, healthy, poll_until, test_cluster, test_cluster_at};
 use mareedb_api::v1::{self, PartitionStatus};
 use mareedb_client::backup::Writer;
 use mareedb_client::prefix;
 use mareedb_testbed::cluster::Node;
+use mareedb_testbed::net::Network;
 use mareedb_testbed::tls::Protection;
 use std::collections::BTreeSet;
 
@@ -14,8 +15,7 @@ use std::collections::BTreeSet;
 const LAYOUT: [(&str, [u8; 3]); 3] = [("", [1, 2, 4]), ("m", [3, 4, 5]), ("t", [1, 2, 3])];
 
 /// Forms a cluster of five nodes, and restores an empty backup with [`LAYOUT`].
-async fn restored_layout() -> TestCluster {
-    let testbed = test_cluster(5, "[audit]\nprefixes = [\"billing/\"]").protected_by(Protection::Users);
+async fn restored_layout(testbed: TestCluster) -> TestCluster {
     for node in &testbed.cluster.nodes {
         node.add_setting("cluster", "placement = \"spread\"").unwrap();
         node.add_setting("cluster", &format!("zone = \"{}-rack\"", node.name)).unwrap();
@@ -103,7 +103,8 @@ async fn check_shared_lease(node: &Node, lease: &str) {
 /// REC-5
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_that_loses_three_of_five_nodes_is_recovered_group_by_group() {
-    let mut testbed = restored_layout().await;
+    let testbed = test_cluster(5, "[audit]\nprefixes = [\"billing/\"]").protected_by(Protection::Users);
+    let mut testbed = restored_layout(testbed).await;
     let nodes = &mut testbed.cluster.nodes;
     let client = client_at(&nodes[2]);
     let shared = grant(&nodes[0], "10m");
@@ -135,6 +136,7 @@ async fn a_cluster_that_loses_three_of_five_nodes_is_recovered_group_by_group() 
     let best = nodes.iter().find(|node| plan.contains(&format!("from {}", node.name))).unwrap();
     run_ok(best, &["partition", "recover", "meta", "--lost", "node1,node4,node5"]);
     await_output(&nodes[2], &["cluster", "status"], "2/2 online").await;
+    await_output(best, &["auth", "log"], "recover the meta group without node1, node4, node5").await;
 
     // A time is resolved without the first partition. It precedes the restore, whose revisions are a minute ahead.
     let (_, text) = cli(&nodes[2], &["get", "z", "--at", "1s"]);
@@ -145,4 +147,40 @@ async fn a_cluster_that_loses_three_of_five_nodes_is_recovered_group_by_group() 
     await_output(&nodes[2], &["cluster", "status"], "REPLICAS_MISSING").await;
     assert_eq!(client.delete_range(prefix("n")).await.unwrap(), 1);
     assert_eq!(client.count(prefix("")).await.unwrap(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs in ./test --long"]
+async fn rec_7_a_split_that_the_survivors_of_the_meta_group_have_missed_is_completed() {
+    if !Network::is_available() {
+        eprintln!("SKIPPED: network namespaces need root, ip and nsenter");
+        return;
+    }
+    let network = Network::new(5).unwrap();
+    let mut testbed = restored_layout(test_cluster_at(network.placements())).await;
+    if testbed.cluster.leader().await.unwrap() != 0 {
+        run_ok(&testbed.cluster.nodes[0], &["cluster", "transfer-leadership", "--to", "node1"]);
+    }
+    let nodes = &mut testbed.cluster.nodes;
+    run_ok(&nodes[0], &["partition", "move", "2", "--leader", "node3"]);
+    for key in ["n", "s"] {
+        client_at(&nodes[0]).put(key, "kept").await.unwrap();
+    }
+    // node4 and node5 receive the split from the partition's leader, but not its record from the meta group's.
+    for (from, to) in [(0, 3), (0, 4), (3, 0), (4, 0)] {
+        network.switch.change(from, to, |link| link.cut = true);
+    }
+    let split = "/v1/cluster/partitions/split?key=p&timeout_ms=1000";
+    nodes[0].client().request(http::Method::POST, split, &[], Default::default(), TIMEOUT).await.unwrap();
+    poll_until(async || nodes[2].log_tail().contains("at=p").then_some(()).ok_or(nodes[2].log_tail())).await;
+    nodes[..3].iter_mut().for_each(|node| node.kill9().unwrap());
+
+    let plan = await_output(&nodes[3], &["partition", "recover", "meta"], "--lost node1,node2,node3").await;
+    let best = nodes.iter().find(|node| plan.contains(&format!("from {}", node.name))).unwrap();
+    await_output(best, &["partition", "recover", "meta"], "--lost node1,node2,node3").await;
+    run_ok(best, &["partition", "recover", "meta", "--lost", "node1,node2,node3"]);
+    for key in ["n", "s"] {
+        await_output(best, &["get", key], "kept").await;
+        client_at(best).put(key, "written").await.unwrap();
+    }
 }

@@ -154,7 +154,7 @@ impl Host {
             // The meta group has lost its majority, so there is no coordinator to evaluate this request.
             MembersAction::Partition(PartitionAction::Recover { group, lost }) if group.is_meta() => {
                 let result = match &mut self.mode {
-                    Mode::Raft(raft) => raft.recover_meta(&self.node, lost),
+                    Mode::Raft(raft) => raft.recover_meta(&self.node, lost, &request.by),
                     Mode::Bft(_) => Err(no_partitions()),
                 };
                 self.node.io.replies.members(call, result.map(|()| Vec::new()));

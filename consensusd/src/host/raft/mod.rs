@@ -159,6 +159,9 @@ impl RaftMode {
         if let Some(next) = with_predecessor(cluster, metadata) {
             return sync.write(io, groups, next.change(metadata), None);
         }
+        if let Some(txn) = coordinator.complete_meta_recovery(cluster, groups, round) {
+            return sync.write(io, groups, txn, None);
+        }
         let handler = RequestHandler { io, cluster, groups, leaders, tamperlock, coordinator };
         if let Some((txn, call)) = handler.serve(requests, round) {
             return sync.write(io, groups, txn, Some(call));
@@ -234,7 +237,7 @@ impl RaftMode {
             Group::apply_again(&replica);
         };
         catch_up();
-        replica.set_candidacy(self.leadership(node).candidacy());
+        replica.set_candidacy(self.leadership(node).candidacy(replica.group()));
         if self.groups.has_record(replica.group()) {
             replica.raft().stop_timers();
         }
@@ -286,9 +289,10 @@ impl RaftMode {
         self.partitions.states().get(&group).is_some_and(|state| state.ticket_clock.is_some())
     }
 
-    /// Continues the meta group from this node's replica, without the `lost` nodes.
-    pub(super) fn recover_meta(&mut self, node: &Node, lost: &[String]) -> Result<(), MembersError> {
+    /// Continues the meta group from this node's replica, without the `lost` nodes. `by` is the caller.
+    pub(super) fn recover_meta(&mut self, node: &Node, lost: &[String], by: &str) -> Result<(), MembersError> {
         self.takeovers.recover_meta(&node.cluster, self.partitions.leaders(), lost, node.io.now())?;
+        by.clone_into(&mut self.coordinator.recovered_by);
         self.takeovers.start(&node.io, &node.cluster, &mut self.groups);
         Ok(())
     }

@@ -130,7 +130,7 @@ fn chain_reports() {
 #[test]
 fn reports_and_requests_about_partitions() {
     use crate::messages::partition_report::{
-        EtcdLimits, EtcdSettings, PartitionReport, PartitionReports, ReportedReplica, Survivor,
+        EtcdLimits, EtcdSettings, PartitionReport, PartitionReports, ReportedReplica, Survivor, UnrecordedSplit,
     };
     use mareedb_ipc::wire::partition::PartitionSettings;
     use mareedb_ipc::wire::stable::partition::SplitRejection;
@@ -158,6 +158,7 @@ fn reports_and_requests_about_partitions() {
         behind: vec![GroupId(5)],
         etcd: None,
         survivors: Vec::new(),
+        unrecorded: Vec::new(),
     };
     let bytes = hex("05 0103 06 010208 01  02 03 0209 01 010107 01070101 ac02 01040102 00 01 01016d 09 01  0105");
     assert_eq!(reports.encode(), bytes);
@@ -175,6 +176,10 @@ fn reports_and_requests_about_partitions() {
     }];
     let (reports, bytes) =
         (PartitionReports { survivors, ..reports }, [bytes, hex("01 02 03 010209 01 010104")].concat());
+    assert_eq!(reports.encode(), bytes);
+    let unrecorded =
+        vec![UnrecordedSplit { parent: GroupId(2), child: GroupId(4), at: letter("m"), is_cloneable: true }];
+    let (reports, bytes) = (PartitionReports { unrecorded, ..reports }, [bytes, hex("01 02 04 016d 01")].concat());
     assert_eq!(reports.encode(), bytes);
     let later = [&bytes[..], b"more"].concat();
     assert_eq!(PartitionReports::decode(&later).unwrap(), reports);

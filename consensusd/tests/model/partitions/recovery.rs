@@ -2,7 +2,7 @@
 
 use super::*;
 use mareedb_consensusd::messages::partition_report::Survivor;
-use mareedb_consensusd::partitions::recovery;
+use mareedb_consensusd::partitions::{meta_recovery, recovery};
 
 const GROUP: GroupId = GroupId(1);
 
@@ -57,4 +57,15 @@ fn other_replicas_are_dropped_only_once_the_survivor_leads_and_a_pending_split_f
     recovery::finish(&mut metadata, &model.reports());
     assert_eq!([1, 2, 3].map(|node| metadata.replicas_on(NodeId(node))), [2, 0, 0]);
     assert_eq!(Vec::from_iter(metadata.recoveries.into_keys()), [GroupId(2)]);
+}
+
+#[test]
+fn rec_7_a_recovered_meta_group_does_not_reuse_the_id_of_a_lost_split() {
+    let mut model = five_replicas();
+    let lost_child = model.metadata.cluster.next_group;
+    model.observations.iter_mut().for_each(|(node, observed)| observed.has_replicas = node.0 < 3);
+    let (next, names) = meta_recovery::remove_lost(&model.metadata, &model.observations).unwrap();
+    assert_eq!(names, ["node3", "node4", "node5"]);
+    assert!(next.cluster.next_group > lost_child, "REC-7");
+    assert_eq!(meta_recovery::remove_lost(&next, &model.observations), None);
 }

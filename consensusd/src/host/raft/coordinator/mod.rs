@@ -8,7 +8,8 @@ pub(super) mod requests;
 use super::leadership::LeadershipHandler;
 use super::leadership::policy::TransferReason;
 use super::metadata::MetadataSync;
-use super::partitions::recovery::Repair;
+use super::partitions::recovery::{Repair, is_sole_survivor};
+use super::partitions::survivors::was_meta_recovered;
 use crate::bootstrap::Bootstrap;
 use crate::host::cluster::Cluster;
 use crate::host::events::RaftEvent;
@@ -18,9 +19,12 @@ use crate::host::timer::Schedule;
 use crate::members::steps::{Group, Step};
 use crate::members::{Metadata, Observations};
 use crate::messages::raft::Membership;
+use crate::partitions::meta_recovery;
 use crate::raft::{Members, Status};
 use crate::replica::Replica;
 use crate::rt;
+use mareedb_ipc::wire::stable::command::Txn;
+use mareedb_ipc::wire::stable::members::AuditRecord;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId};
 use mareedb_planted::planted;
 use observer::NodeHistory;
@@ -47,6 +51,8 @@ pub(crate) struct Coordinator {
     pub history: BTreeMap<NodeId, NodeHistory>,
     pub partitions: PartitionCoordinator,
     pub repair: Repair,
+    /// The caller who had this process recover the meta group, or empty if there was none.
+    pub recovered_by: String,
     /// Groups with a membership change in progress.
     changing: BTreeSet<GroupId>,
     /// The term and format level of each group's latest level raise.
@@ -103,6 +109,16 @@ impl Coordinator {
             self.history.clear();
             self.levels.clear();
         }
+    }
+
+    /// Returns the first change after a recovery of the meta group, unless it has been made.
+    pub(super) fn complete_meta_recovery(&self, cluster: &Cluster, groups: &Groups, round: Round<'_>) -> Option<Txn> {
+        if !was_meta_recovered(groups) || is_sole_survivor(cluster, groups) {
+            return None;
+        }
+        let (next, lost) = meta_recovery::remove_lost(round.metadata, round.observed)?;
+        let description = format!("recover the meta group without {}", lost.join(", "));
+        Some(next.change_by(round.metadata, &AuditRecord { by: self.recovered_by.clone(), description }))
     }
 
     /// Appends the metadata's format level to each group's log once per term, because later entries may depend on it.

@@ -15,7 +15,7 @@ use crate::messages::raft::Membership;
 use crate::partitions::leaders::Leaders;
 use crate::partitions::requests::{self, Decision};
 use crate::partitions::steps::{self, Step};
-use crate::partitions::{Reports, etcd, plan, recovery, splits};
+use crate::partitions::{Reports, etcd, meta_recovery, plan, recovery, splits};
 use crate::rpc::frame::{Request, Response, Route};
 use crate::rt;
 use bytes::Bytes;
@@ -159,6 +159,9 @@ impl PartitionCoordinator {
         let voters = groups.desired_voters(metadata, observed, me);
         let reports = leaders.all_current(now);
         let mut next = metadata.clone();
+        for (node, split) in leaders.unrecorded(now) {
+            meta_recovery::record_split(&mut next, node, split);
+        }
         recovery::finish(&mut next, &reports);
         for (parent, at, reason) in splits::finish(&mut next, &reports) {
             tracing::warn!(group = %parent, "{}", requests::split_error(&at, reason).message);

@@ -44,11 +44,11 @@ pub(crate) struct LeadershipHandler<'a> {
 }
 
 impl LeadershipHandler<'_> {
-    /// Whether this node's replicas may campaign now.
-    pub(super) fn candidacy(&self) -> Candidacy {
+    /// Whether this node's replica of a group may campaign now.
+    pub(super) fn candidacy(&self, group: GroupId) -> Candidacy {
         if self.policy.must_not_lead() {
             Candidacy::No
-        } else if self.leadership.blocks_campaigns || self.policy.quarantine_blocks_campaigns() {
+        } else if self.leadership.blocks_campaigns || self.policy.quarantine_blocks_campaigns(group) {
             Candidacy::LastResort
         } else {
             Candidacy::Yes
@@ -58,7 +58,7 @@ impl LeadershipHandler<'_> {
     /// Passes [`Self::candidacy`] on to the replicas.
     pub(crate) fn update_candidacy(&self) {
         for replica in self.policy.groups.all() {
-            replica.set_candidacy(self.candidacy());
+            replica.set_candidacy(self.candidacy(replica.group()));
         }
     }
 
@@ -162,13 +162,13 @@ impl LeadershipHandler<'_> {
             self.transfer_if_leading("stopping", TransferReason::Leaving, now);
         } else if health.disk.is_stalled() {
             self.transfer_if_leading("the disk is stalled", TransferReason::Unfit, now);
-        } else if tamperlock.any_quarantine().is_some() {
-            self.transfer_if_leading("a replica is in quarantine", TransferReason::Unfit, now);
         } else if io.is_draining() {
             self.transfer_if_leading("the node is drained", TransferReason::Unfit, now);
         } else if self.policy.is_being_removed() {
             // Transfer even if this node leads only some groups, because only a leader of all groups can remove it.
             self.transfer_if_leading("the node is being removed", TransferReason::Unfit, now);
+        } else if tamperlock.any_quarantine().is_some() {
+            self.transfer_if_leading("a replica is in quarantine", TransferReason::Quarantined, now);
         }
     }
 

@@ -9,7 +9,7 @@ use crate::messages::raft::VoteRequest;
 use crate::replica::Replica;
 use crate::rt;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
-use mareedb_ipc::wire::{NodeId, ReplicaId};
+use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of maximum election timeouts without a leader after which a quarantined node campaigns.
@@ -22,6 +22,8 @@ pub(crate) enum TransferReason {
     Requested,
     /// This node should not lead. Every group that has a candidate is transferred.
     Unfit,
+    /// Like `Unfit`, but only for the groups that a quarantine affects.
+    Quarantined,
     /// This node is about to stop.
     Leaving,
 }
@@ -116,13 +118,34 @@ impl<'a> LeaderPolicy<'a> {
         self.health.is_stopping || self.health.disk.is_stalled()
     }
 
+    fn is_split(&self) -> bool {
+        self.cluster.metadata().is_some_and(|metadata| metadata.native_partitions().nth(1).is_some())
+    }
+
+    /// Whether a quarantine on this node is a reason not to lead a group. Before the first split, all groups follow one
+    /// leader. PART-9: afterwards, the quarantine of another partition is no reason.
+    fn is_affected_by_quarantine(&self, group: GroupId) -> bool {
+        self.tamperlock.quarantined().iter().any(|it| *it == group || it.is_meta() || !self.is_split())
+    }
+
+    /// Whether quarantines allow `node` to take over a group. A node that is affected by one would transfer leadership
+    /// again, but is still better than a leader that cannot serve clients or is stopping.
+    fn quarantines_allow(&self, group: GroupId, node: NodeId) -> bool {
+        let tamperlock = self.tamperlock;
+        if !self.is_split() {
+            return !tamperlock.is_quarantined(node) || tamperlock.has_data_in_quarantine() || self.must_not_lead();
+        }
+        let is_urgent = tamperlock.quarantine(group).is_some() || self.must_not_lead();
+        !tamperlock.is_quarantined_in(group, node) && (is_urgent || !tamperlock.is_quarantined_in(META_GROUP, node))
+    }
+
     /// Whether a quarantine prevents this node from campaigning. The node does campaign if no other node wins, because
     /// its log may be the longest. It then transfers leadership.
-    pub(super) fn quarantine_blocks_campaigns(&self) -> bool {
+    pub(super) fn quarantine_blocks_campaigns(&self, group: GroupId) -> bool {
         let timeout = u128::from(QUARANTINED_AFTER * self.io.config.cluster.election_timeout_max_ms);
         let is_leaderless =
             |replica: &Replica| replica.raft().leading_term().is_none() && replica.leader_silence_ms() > timeout;
-        self.tamperlock.any_quarantine().is_some() && !self.groups.all().any(is_leaderless)
+        self.is_affected_by_quarantine(group) && !self.groups.all().any(is_leaderless)
     }
 
     /// Whether this node leads only as a last resort, because it is drained or being removed.
@@ -147,7 +170,7 @@ impl<'a> LeaderPolicy<'a> {
             && !self.avoids_leadership()
             && !is_starting
             // If only its meta replica is quarantined, this may be the only node that can serve clients.
-            && !self.tamperlock.has_data_in_quarantine()
+            && (self.is_split() || !self.tamperlock.has_data_in_quarantine())
     }
 
     /// Transfers the groups that this node leads to a single candidate, and returns the candidate's name.
@@ -170,12 +193,8 @@ impl<'a> LeaderPolicy<'a> {
                 let is_wanted = to.is_none_or(|to| to == location.node);
                 // A transfer to a node that is not reachable would block.
                 let addr = self.io.rpc.addresses().resolve(location);
-                // A node with a quarantined replica would transfer leadership again. It is still better than a leader
-                // that cannot serve clients or is stopping.
-                let is_better = !self.tamperlock.is_quarantined(location.node)
-                    || self.tamperlock.has_data_in_quarantine()
-                    || self.must_not_lead();
-                let accepts = is_better && self.cluster.peers.accepts_leadership(&addr, now);
+                let accepts = self.quarantines_allow(replica.group(), location.node)
+                    && self.cluster.peers.accepts_leadership(&addr, now);
                 let has_correct_clock = !self.cluster.peers.is_clock_ahead(&addr);
                 // A transfer gains nothing if both clocks are ahead.
                 let clock_is_fine = has_correct_clock || !self.health.clocks.is_ahead();
@@ -194,7 +213,10 @@ impl<'a> LeaderPolicy<'a> {
     pub(super) fn transfer(&self, to: Option<NodeId>, reason: TransferReason) -> Result<String, ConsensusError> {
         let now = self.io.now();
         let with_candidates = |replica| (replica, self.candidates(replica, to, reason, now));
-        let leads = |replica: &&Replica| replica.raft().is_leader();
+        let leads = |replica: &&Replica| {
+            replica.raft().is_leader()
+                && (reason != TransferReason::Quarantined || self.is_affected_by_quarantine(replica.group()))
+        };
         let metadata = self.cluster.metadata();
         let follows = |replica: &&Replica| metadata.is_some_and(|it| it.follows_coordinator(replica.group()));
         let together = self.groups.common().chain(self.groups.partitions().filter(follows));

@@ -3,13 +3,14 @@
 use super::Partitions;
 use super::etcd::{is_usable, own_etcd_settings};
 use super::heartbeats::send_requested_heartbeats;
-use super::survivors::survivors;
+use super::survivors::{survivors, was_meta_recovered};
 use crate::host::cluster::Cluster;
 use crate::host::groups::Groups;
 use crate::host::io::Io;
 use crate::host::tamperlock::TamperLock;
 use crate::host::timer::Schedule;
 use crate::messages::partition_report::{PartitionReport, PartitionReports, ReportedReplica};
+use crate::partitions::meta_recovery::unrecorded_split;
 use crate::raft::Status;
 use crate::replica::Replica;
 use crate::rpc::frame::Frame;
@@ -153,7 +154,11 @@ impl ReportHandler<'_> {
             }
             partitions.extend(report);
         }
+        let recovered = self.cluster.metadata().filter(|_| was_meta_recovered(self.groups));
+        let unrecorded =
+            |led: &PartitionReport| unrecorded_split(recovered?, self.partitions.states().get(&led.group)?);
         let reports = PartitionReports {
+            unrecorded: partitions.iter().filter_map(unrecorded).collect(),
             run: self.io.run,
             settings: own_partition_settings(self.io),
             lags: lags.into_iter().collect(),

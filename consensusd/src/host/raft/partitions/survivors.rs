@@ -77,6 +77,11 @@ pub(crate) fn online_survivors<'a>(cluster: &Cluster, leaders: &'a Leaders, now:
     nodes.map(|node| (node, leaders.survivors(node, now, OFFLINE_MS))).collect()
 }
 
+/// Whether the meta group has ever been recovered, so that it may have lost changes.
+pub(crate) fn was_meta_recovered(groups: &Groups) -> bool {
+    groups.get(META_GROUP).and_then(Replica::applied).is_some_and(|applied| era(applied.term) > 0)
+}
+
 /// The recoveries in which a local replica takes over its group. Those of partitions are listed in the metadata.
 #[derive(Default)]
 pub(crate) struct Takeovers {

@@ -1,0 +1,56 @@
+//! Repairs the metadata after a recovery of the meta group, whose survivor may have missed the last changes (ADR 56).
+
+use crate::members::{Metadata, NodeState, Observations, PartitionRecord, Role, plan};
+use crate::messages::partition_report::UnrecordedSplit;
+use crate::messages::raft::next_era;
+use mareedb_ipc::wire::NodeId;
+use mareedb_ipc::wire::partition::PartitionState;
+use mareedb_planted::planted;
+
+/// The number of group and replica ids that the lost changes may have used.
+const SKIPPED_IDS: u32 = 1_024;
+
+/// Removes the members that the meta group has continued without. Returns the new metadata and their names, or `None`
+/// if there are none.
+pub fn remove_lost(metadata: &Metadata, observed: &Observations) -> Option<(Metadata, Vec<String>)> {
+    let (mut next, mut names) = (metadata.clone(), Vec::new());
+    for (id, record) in &mut next.nodes {
+        if record.state == NodeState::Member && observed.get(id).is_some_and(|it| !it.has_replicas) {
+            names.push(record.info.name.clone());
+            plan::remove(record);
+        }
+    }
+    // REC-7: partitions may still refer to the ids of lost splits and moves.
+    next.cluster.next_group += SKIPPED_IDS;
+    next.cluster.next_replica += SKIPPED_IDS;
+    planted!(LostIdsReused => next.cluster = metadata.cluster.clone());
+    (!names.is_empty()).then_some((next, names))
+}
+
+/// Returns a partition's last split if the metadata has no record of it.
+pub fn unrecorded_split(metadata: &Metadata, state: &PartitionState) -> Option<UnrecordedSplit> {
+    let (child, None) = state.last_split? else { return None };
+    (!metadata.partitions.contains_key(&child)).then(|| UnrecordedSplit {
+        parent: state.group,
+        child,
+        at: state.range.end.clone(),
+        is_cloneable: state.cloneable_children.contains(&child),
+    })
+}
+
+/// REC-7: records a split that `node` reports. No survivor can have started the child without its record, so the child
+/// is recovered from that node's copy of the parent. If the copy is gone, the record shows which keys are unavailable.
+pub fn record_split(metadata: &mut Metadata, node: NodeId, split: &UnrecordedSplit) {
+    if metadata.partitions.contains_key(&split.child) {
+        return;
+    }
+    let record = PartitionRecord {
+        parent: Some(split.parent),
+        is_pending: split.is_cloneable,
+        ..PartitionRecord::new(split.child, split.at.clone(), [(node, Role::Voter)].into_iter())
+    };
+    if split.is_cloneable {
+        metadata.recoveries.insert(split.child, (record.replicas[0].id, next_era(0)));
+    }
+    metadata.partitions.insert(split.child, record);
+}

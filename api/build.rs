@@ -20,16 +20,19 @@ const DOCUMENTS: [&str; 7] = [
 /// permission.
 const REQUESTS: [&str; 8] =
     ["AuthChange", "UserChange", "RoleChange", "TokenChange", "Rights", "Policy", "User", "Role"];
-const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
+const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize, schemars::JsonSchema)] #[serde(default)]";
 
-/// Returns the `rest::fields` module that encodes `field` in JSON, or `None` if serde's default encoding applies.
-fn serde_module(field: &FieldDescriptorProto) -> Option<&'static str> {
+/// Returns the `rest::fields` module that encodes `field` in JSON and the type that has its schema, or `None` if
+/// serde's default encoding applies.
+fn json_encoding(field: &FieldDescriptorProto) -> Option<(&'static str, &'static str)> {
     let is_large = field.name().ends_with("revision") || field.name() == "log_index";
     match field.r#type() {
-        Type::Bytes if field.label() == Label::Repeated => Some("base64_list"),
-        Type::Bytes => Some("base64"),
-        Type::Uint64 if is_large && field.proto3_optional() => Some("optional_decimal"),
-        Type::Uint64 if is_large => Some("decimal"),
+        Type::Bytes if field.label() == Label::Repeated => Some(("base64_list", "Vec<crate::rest::schema::Base64>")),
+        Type::Bytes => Some(("base64", "crate::rest::schema::Base64")),
+        Type::Uint64 if is_large && field.proto3_optional() => {
+            Some(("optional_decimal", "crate::rest::schema::OptionalDecimal"))
+        }
+        Type::Uint64 if is_large => Some(("decimal", "crate::rest::Decimal")),
         _ => None,
     }
 }
@@ -68,8 +71,9 @@ fn compile_native() -> Result<(), Box<dyn Error>> {
         for message in &file.message_type {
             let path = format!(".mareedb.v1.{}", message.name());
             for field in &message.field {
-                if let Some(module) = serde_module(field) {
-                    let with = format!(r#"#[serde(with = "crate::rest::fields::{module}")]"#);
+                if let Some((module, schema)) = json_encoding(field) {
+                    let with =
+                        format!(r#"#[serde(with = "crate::rest::fields::{module}")] #[schemars(with = "{schema}")]"#);
                     builder = builder.field_attribute(format!("{path}.{}", field.name()), with);
                 }
             }
@@ -83,6 +87,8 @@ fn compile_native() -> Result<(), Box<dyn Error>> {
     for field in [".mareedb.v1.Rights.etcd_read", ".mareedb.v1.Rights.etcd_write"] {
         builder = builder.field_attribute(field, r#"#[serde(skip_serializing_if = "Vec::is_empty")]"#);
     }
+    // Over REST, the timeout is a query parameter.
+    builder = builder.field_attribute(".mareedb.v1.AuthChange.timeout_ms", "#[schemars(skip)]");
     // prost omits these traits if a message has a list of messages. The status types of release 0.1.0 have them.
     for (message, traits) in [("Reason", "Eq, Hash"), ("Security", "Eq"), ("BftStatus", "Eq")] {
         builder = builder.type_attribute(format!(".mareedb.v1.{message}"), format!("#[derive({traits})]"));

@@ -17,6 +17,7 @@ macro_rules! text_values {
                 match self { $($name::$variant => $text),+ }
             }
         }
+        crate::rest::schema::json_schema!(inline $name, _ => { "type": "string", "examples": [$($text),+] });
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str(self.as_str())

@@ -12,6 +12,7 @@ pub mod etcd;
 pub mod grpc;
 pub mod limits;
 pub mod peer;
+mod pipeline;
 pub mod rest;
 pub mod router;
 pub mod server;
@@ -35,8 +36,8 @@ use mareedb_ipc::{
 };
 use peer::Peers;
 use router::Router;
-use server::middleware::Gate;
-use server::{Port, ServerContext, admin_socket, serve};
+use server::middleware::{Api, Gate};
+use server::{ServerContext, admin_socket, serve};
 use service::{Services, security};
 use stats::NodeStats;
 use std::os::fd::OwnedFd;
@@ -141,13 +142,15 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
         console: console.clone(),
         manual,
     };
-    let rest_routes = rest::routes(app.clone());
+    let rest_gate = Gate::new(Api::Rest(Arc::new(rest::RestApi::new(app))), router.clone());
     let grpc_routes = grpc::routes(&router, &services, &status_pages, &console).into_axum_router();
-    let rest = serve(context.clone(), rest, Gate::for_rest(rest_routes.clone(), app));
-    let grpc = serve(context.clone(), grpc, Gate::new(grpc_routes.clone(), Port::Grpc, router.clone()));
+    let grpc_gate = Gate::new(Api::Grpc(grpc_routes), router.clone());
+    let rest = serve(context.clone(), rest, rest_gate.clone());
+    let grpc = serve(context.clone(), grpc, grpc_gate.clone());
     let etcd = OptionFuture::from(etcd.map(|listener| {
-        let api = EtcdApi::new(router.clone(), services.etcd.clone());
-        serve(context.clone(), listener, Gate::for_etcd(api, router.clone()))
+        let calls = EtcdApi::new(router.clone(), services.etcd.clone());
+        let health = grpc::health_routes(&router).into_axum_router();
+        serve(context.clone(), listener, Gate::new(Api::Etcd { calls, health }, router.clone()))
     }));
     let searching = discovery::search(Arc::new(search), context.stop.clone());
     let sampling = stats.run(context.stop.clone());
@@ -158,7 +161,7 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
         tokio::join!(
             sampling,
             diagnosing,
-            admin_socket::serve(context, status_pages, rest_routes, grpc_routes),
+            admin_socket::serve(context, status_pages, [rest_gate, grpc_gate]),
             rest,
             grpc,
             etcd,

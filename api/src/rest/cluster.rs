@@ -1,18 +1,22 @@
 //! Documents of `GET /v1/cluster` and the paths below it.
 
 use super::number::Decimal;
+use super::schema;
 use super::text::{Encoding, TextError};
 use crate::v1::{self, Reason};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The responding node's view of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterStatus {
     /// Schema version, currently 1. It increases when the meaning of a field changes.
+    #[schemars(with = "schema::SchemaVersion")]
     pub schema_version: u32,
     /// Cluster id as 32 hexadecimal digits; null until the cluster is formed.
     pub cluster_id: Option<String>,
-    /// One of [`crate::values::Verdict`].
+    /// One of healthy, degraded, `no_quorum` or forming. Later versions may add values.
+    #[schemars(with = "crate::values::Verdict")]
     pub verdict: String,
     /// Reasons why the cluster is not healthy.
     pub reasons: Vec<Reason>,
@@ -22,11 +26,12 @@ pub struct ClusterStatus {
     pub term: Decimal,
     /// Number of members.
     pub members_total: u32,
-    /// Number of members that are reachable.
+    /// Number of members that were in contact within the last 1.5 s.
     pub members_online: u32,
     /// Number of members that must agree on a write.
     pub quorum: u32,
-    /// Number of additional members that can fail without loss of quorum.
+    /// Number of additional members that can fail without loss of quorum. A member with a stalled disk counts as
+    /// failed.
     pub failures_tolerated: u32,
     /// Largest replication lag of any member, including those that are down; null while no leader reports it.
     pub replication_lag_ms_max: Option<u64>,
@@ -43,19 +48,23 @@ pub struct ClusterStatus {
     pub notices: Vec<Reason>,
     /// The licence; absent for a standalone node and while the cluster is forming.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Licence")]
     pub licence: Option<Licence>,
-    /// The validators; absent in Raft mode, and while the cluster forms.
+    /// The BFT status; absent in Raft mode and while the cluster is forming.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "v1::BftStatus")]
     pub bft: Option<v1::BftStatus>,
     /// Status of the etcd API; absent if it has never been enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "v1::EtcdStatus")]
     pub etcd: Option<v1::EtcdStatus>,
 }
 
 /// Licence details. They are only displayed and do not affect behaviour.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Licence {
-    /// One of [`crate::values::LicenceState`].
+    /// One of evaluation, valid, expired, exceeded or unknown. Later versions may add values.
+    #[schemars(with = "crate::values::LicenceState")]
     pub state: String,
     /// Human-readable state, in one line.
     pub summary: String,
@@ -74,7 +83,7 @@ pub struct Licence {
 }
 
 /// A member of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Member {
     /// Node name, which is `cluster.node_id` or the host name.
     pub name: String,
@@ -84,28 +93,35 @@ pub struct Member {
     pub addr: String,
     /// Address (`ip:port`) of the REST API.
     pub rest_addr: String,
-    /// One of [`crate::values::MemberRole`].
+    /// Role in the meta group: leader, follower or learner, or in BFT mode validator or learner. Later versions may add
+    /// values.
+    #[schemars(with = "crate::values::MemberRole")]
     pub role: String,
-    /// One of [`crate::values::MemberStatus`].
+    /// One of ok, down (no contact for 1.5 s) or lagging (by more than 5 s). Later versions may add values.
+    #[schemars(with = "crate::values::MemberStatus")]
     pub status: String,
     /// Age of the oldest entry that the member has not replicated; null if unknown.
     pub lag_ms: Option<u64>,
-    /// Time since the responding node last received a message from the member; null if it never has.
+    /// Time since the responding node last received a message from the member. It is 0 for the responding node itself
+    /// and null if there was never any contact.
     pub last_contact_ms: Option<u64>,
     /// Version of the member's executable; empty if unknown.
     pub version: String,
 }
 
 /// A replication group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Group {
     /// Group id; 0 is the meta group.
     pub id: Decimal,
-    /// One of [`crate::values::GroupKind`].
+    /// One of meta, data or etcd. Only data groups hold native keys. Later versions may add values.
+    #[schemars(with = "crate::values::GroupKind")]
     pub kind: String,
     /// Inclusive start of the key range, in the document's encoding.
+    #[schemars(with = "schema::Bytes")]
     pub start: String,
     /// Exclusive end of the key range; empty means the end of the key space.
+    #[schemars(with = "schema::Bytes")]
     pub end: String,
     /// Version of the key range.
     pub epoch: u64,
@@ -120,13 +136,14 @@ pub struct Group {
 }
 
 /// A replica of a group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Replica {
     /// Replica id, never reused.
     pub id: Decimal,
     /// Name of the node that hosts the replica.
     pub node: String,
-    /// One of [`crate::values::ReplicaKind`].
+    /// Either voter or learner. Later versions may add values.
+    #[schemars(with = "crate::values::ReplicaKind")]
     pub kind: String,
 }
 
@@ -213,20 +230,21 @@ impl Group {
 }
 
 /// Elections, newest first, at most 1,000.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Elections {
     /// One entry per newly elected leader.
+    #[schemars(length(max = 1000))]
     pub items: Vec<Election>,
 }
 
 /// A leader election.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Election {
     /// Time of the election, in Unix milliseconds.
     pub at_unix_ms: u64,
     /// Group id.
     pub group: Decimal,
-    /// The new leader's term.
+    /// The term that the election started.
     pub term: Decimal,
     /// Name of the leader's node.
     pub leader: String,
@@ -253,7 +271,7 @@ impl From<&v1::ElectionsResponse> for Elections {
 }
 
 /// The membership changes in progress, as returned by `GET /v1/cluster/jobs` and by requests that start one.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Jobs {
     /// Jobs, sorted by node id. A job that is no longer listed has finished; the cluster status shows the resulting
     /// members.
@@ -261,9 +279,10 @@ pub struct Jobs {
 }
 
 /// A membership change.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Job {
-    /// One of [`crate::values::JobKind`].
+    /// One of add, remove or finalize. Later versions may add values.
+    #[schemars(with = "crate::values::JobKind")]
     pub kind: String,
     /// Internal id of the node, never reused; 0 if the job affects all nodes.
     pub node_id: Decimal,
@@ -295,7 +314,7 @@ impl From<&v1::JobsResponse> for Jobs {
 }
 
 /// Response of `POST /v1/cluster/transfer-leadership`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TransferAnswer {
     /// Name of the new leader.
     pub leader: String,

@@ -1,17 +1,21 @@
 //! The JSON document of an error.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Body of every response with a status of 400 and above.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Error")]
 pub struct ErrorBody {
-    /// A [`crate::ErrorCode`] as text. Later versions may add codes.
+    /// Error code. Later versions may add values.
+    #[schemars(with = "crate::ErrorCode")]
     pub code: String,
     /// Description of the error and its cause.
     pub message: String,
     /// Suggested action to resolve the error.
     pub remedy: String,
-    /// Whether retrying the same request may succeed.
+    /// Whether the request can be retried unchanged. True for `OVERLOADED`, `NO_QUORUM` and `NOT_READY`, and for
+    /// `OUTCOME_UNKNOWN` if the request has an idempotency key.
     pub retryable: bool,
 }
 

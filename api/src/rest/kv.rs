@@ -1,46 +1,58 @@
 //! JSON documents for reading and writing keys.
 
 use super::number::{Decimal, lenient_u64};
+use super::schema;
 use super::text::{Encoding, TextError};
 use crate::v1;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A key with its value and metadata.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Item {
     /// The key, in the document's encoding.
+    #[schemars(with = "schema::Bytes")]
     pub key: String,
     /// The value, in the document's encoding; empty if only keys were requested.
+    #[schemars(with = "schema::Bytes")]
     pub value: String,
     /// Revision that created the key.
+    #[schemars(with = "schema::Revision")]
     pub create_revision: Decimal,
     /// Revision that last modified the key.
+    #[schemars(with = "schema::Revision")]
     pub mod_revision: Decimal,
     /// Number of writes since the key was created, starting at 1.
     #[serde(deserialize_with = "lenient_u64")]
+    #[schemars(range(min = 1))]
     pub version: u64,
     /// Earliest time at which the key can expire; omitted if it has neither a TTL nor a live lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
     pub expires_unix_ms: Option<u64>,
     /// The lease that the key is attached to, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Decimal")]
     pub lease: Option<Decimal>,
     /// The put to execute when the key expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "OnExpiry")]
     pub on_expiry: Option<OnExpiry>,
     /// The user who last wrote the key; omitted if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub by: String,
 }
 
-/// A put that is executed when a key expires.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// A put of up to 16384 bytes that is executed in the revision in which a key expires. Not available in BFT mode.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct OnExpiry {
-    /// The key to write.
+    /// The key to write. If this is the expiring key, it is overwritten instead of deleted.
+    #[schemars(with = "schema::Bytes")]
     pub key: String,
     /// The value to write; defaults to the value of the expiring key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "schema::Bytes")]
     pub value: Option<String>,
 }
 
@@ -56,8 +68,8 @@ impl OnExpiry {
     }
 }
 
-/// The sort order of a range.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// Sort order: ascending by key, descending by key, descending by `mod_revision`, or ascending by `create_revision`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Order {
     /// By key, ascending.
@@ -135,21 +147,24 @@ impl Item {
 }
 
 /// Response of `PUT /v1/kv/{key}`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PutAnswer {
     /// The key, in the document's encoding.
+    #[schemars(with = "schema::Bytes")]
     pub key: String,
     /// Revision of the write.
+    #[schemars(with = "schema::Revision")]
     pub revision: Decimal,
 }
 
 /// Response of `DELETE /v1/kv/{key}`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DeleteAnswer {
     /// Whether the key existed.
     pub deleted: bool,
     /// Revision of the deletion; omitted if the key did not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "schema::Revision")]
     pub revision: Option<Decimal>,
 }
 
@@ -163,11 +178,12 @@ impl From<&v1::DeleteResponse> for DeleteAnswer {
 }
 
 /// Response of `DELETE /v1/kv`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DeleteRangeAnswer {
     /// Number of keys deleted.
     pub deleted: u64,
     /// Revision of the last deletions.
+    #[schemars(with = "schema::Revision")]
     pub revision: Decimal,
 }
 
@@ -178,11 +194,12 @@ impl From<v1::DeleteRangeResponse> for DeleteRangeAnswer {
 }
 
 /// Response of `GET /v1/kv?count=true`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CountAnswer {
     /// Number of keys in the range.
     pub count: u64,
     /// The revision that was read.
+    #[schemars(with = "schema::Revision")]
     pub revision: Decimal,
 }
 
@@ -193,22 +210,25 @@ impl From<v1::CountResponse> for CountAnswer {
 }
 
 /// Response of `/v1/retention`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Retention {
     /// The oldest revision at which all keys can be read.
+    #[schemars(with = "schema::Revision")]
     pub oldest_revision: Decimal,
     /// The prefixes with extended history retention.
     pub prefixes: Vec<RetainedPrefix>,
 }
 
 /// A prefix with extended history retention.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RetainedPrefix {
     /// The prefix, in the document's encoding.
+    #[schemars(with = "schema::Bytes")]
     pub prefix: String,
     /// The retention period.
     pub history_ms: u64,
     /// The oldest revision at which the prefix can be read.
+    #[schemars(with = "schema::Revision")]
     pub oldest_revision: Decimal,
 }
 
@@ -230,14 +250,15 @@ impl Retention {
 }
 
 /// Response of `GET /v1/kv`: one page of a range.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RangeAnswer {
-    /// Items in key order.
+    /// The items, in the requested order.
     pub items: Vec<Item>,
     /// Value of `?page_token=` for the next page; null on the last one.
     pub next_page_token: Option<String>,
     /// The revision that was read, which is the same for all pages.
     #[serde(default)]
+    #[schemars(with = "schema::Revision")]
     pub revision: Decimal,
 }
 

@@ -5,6 +5,8 @@
 //!
 //! Requests must not contain unknown fields, so that a misspelt `failure` is not silently treated as an empty list.
 //! Responses may gain fields in later versions.
+//!
+//! The OpenAPI document is generated from these types, so their doc comments are written for users of the REST API.
 
 mod cluster;
 mod error;
@@ -14,6 +16,7 @@ mod lease;
 mod node;
 mod number;
 mod path;
+pub(crate) mod schema;
 mod text;
 mod txn;
 mod txn_response;

@@ -1,25 +1,29 @@
 //! The document of `GET /v1/node`.
 
 use super::number::Decimal;
+use super::schema;
 use crate::v1;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Status of the responding node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The status of the responding node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeStatus {
     /// Schema version, currently 1. It increases when the meaning of a field changes.
+    #[schemars(with = "schema::SchemaVersion")]
     pub schema_version: u32,
     /// Node name, which is `cluster.node_id` or the host name.
     pub name: String,
-    /// Internal id; null until the cluster is formed.
+    /// Internal node id; null until the cluster is formed.
     pub id: Option<Decimal>,
-    /// UUID of the data directory, 32 hexadecimal digits.
+    /// Id of the data directory, 32 hexadecimal digits; empty until consensusd has reported it.
     pub incarnation: String,
     /// Cluster id as 32 hexadecimal digits; null until the cluster is formed.
     pub cluster_id: Option<String>,
     /// Version of the executable.
     pub version: String,
-    /// One of [`crate::values::NodeState`].
+    /// One of starting, forming, serving, degraded (a daemon is not running) or refused. Later versions may add values.
+    #[schemars(with = "crate::values::NodeState")]
     pub state: String,
     /// Time since the supervisor started.
     pub uptime_ms: u64,
@@ -37,11 +41,12 @@ pub struct NodeStatus {
 }
 
 /// A daemon of the node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Daemon {
-    /// `gatewayd`, `consensusd` or `storaged`.
+    /// Daemon name: gatewayd, consensusd or storaged.
     pub name: String,
-    /// One of [`crate::values::DaemonState`].
+    /// One of running, restarting, hung or failed. Later versions may add values.
+    #[schemars(with = "crate::values::DaemonState")]
     pub state: String,
     /// Process id; 0 while the daemon is not running.
     pub pid: u32,
@@ -60,7 +65,7 @@ pub struct Daemon {
 }
 
 /// Details of a daemon's exit.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LastExit {
     /// Time of the exit, in Unix milliseconds.
     pub at_unix_ms: u64,
@@ -72,8 +77,8 @@ pub struct LastExit {
     pub reason: String,
 }
 
-/// One direction of a link between two daemons.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// A ring between two daemons. The same pair of daemons has several rings.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Link {
     /// The sending daemon.
     pub from: String,
@@ -86,11 +91,11 @@ pub struct Link {
 }
 
 /// The node's replica of a group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LocalReplica {
     /// Group id.
     pub id: Decimal,
-    /// `leader`, `follower`, `candidate` or `learner`.
+    /// One of leader, follower, candidate, learner or validator. Later versions may add values.
     pub role: String,
     /// Latest term that the node knows of.
     pub term: Decimal,
@@ -106,15 +111,15 @@ pub struct LocalReplica {
 }
 
 /// The node's disk.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Disk {
     /// Size of the state machines on disk, excluding the log.
     pub data_bytes: u64,
-    /// Free space on the file system.
+    /// Free bytes of the data directory's file system.
     pub free_bytes: u64,
-    /// Median flush latency.
+    /// Median duration of the last 1,024 log writes, in microseconds.
     pub fsync_us_p50: u64,
-    /// 99th percentile flush latency.
+    /// 99th percentile duration of the last 1,024 log writes, in microseconds.
     pub fsync_us_p99: u64,
     /// I/O backend of the log: `io_uring` or `threads`.
     #[serde(default)]

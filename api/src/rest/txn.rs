@@ -2,18 +2,22 @@
 
 use super::kv::{OnExpiry, Order};
 use super::number::{Decimal, Scalar, lenient_u64, parse_decimal};
+use super::schema;
 use super::text::{Encoding, TextError};
 use crate::v1;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// A transaction. Omitted lists are empty.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// A transaction. Each list is limited to `limits.txn_operations_max` entries (128) and must not write a key twice. At
+/// least one of the three lists must be non-empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "Txn")]
 pub struct TxnBody {
-    /// Comparisons that must all hold for `success` to be executed.
+    /// Comparisons that must all hold for `success` to be executed. An empty list always holds.
     #[serde(default)]
     pub compare: Vec<Compare>,
-    /// Operations to execute if all comparisons hold.
+    /// Operations to execute if all comparisons hold. They run in order, and each sees the effects of the earlier ones.
     #[serde(default)]
     pub success: Vec<Op>,
     /// Operations to execute if any comparison fails.
@@ -53,7 +57,7 @@ pub enum CompareTarget {
 }
 
 /// A comparison operator. The key's state is the left operand, and the constant is the right one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum CompareOp {
     /// `==`
     #[serde(rename = "==")]
@@ -70,7 +74,7 @@ pub enum CompareOp {
 }
 
 /// One operation: `{"put": {..}}`, `{"get": {..}}` and so on.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Op {
     /// Writes a key.
@@ -83,115 +87,144 @@ pub enum Op {
     Range(RangeOp),
     /// Counts the keys of a range.
     Count(KeysOp),
-    /// Deletes the keys of a range.
+    /// Deletes a range of up to 4096 keys. The range must not cover the whole key space. Keys that a later operation
+    /// writes are skipped.
     DeleteRange(KeysOp),
     /// Reads the first key with a prefix, and deletes or moves it.
     Take(TakeOp),
 }
 
 /// Fields of `put`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PutOp {
     /// The key.
+    #[schemars(with = "schema::Bytes")]
     pub key: String,
     /// The value.
+    #[schemars(with = "schema::Bytes")]
     pub value: String,
-    /// Time to live of the key, counted from this write.
+    /// Time to live, counted from this write. The minimum is 100 ms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "schema::Integer")]
     pub ttl_ms: Option<Decimal>,
-    /// Lease to attach the key to.
+    /// Attaches the key to this lease. Cannot be combined with `ttl_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "schema::Integer")]
     pub lease: Option<Decimal>,
     /// The put to execute when the key expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "OnExpiry")]
     pub on_expiry: Option<OnExpiry>,
 }
 
 /// Fields of `get`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GetOp {
     /// The key.
+    #[schemars(with = "schema::Bytes")]
     pub key: String,
     /// Revision to read at.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "schema::Integer")]
     pub revision: Option<Decimal>,
     /// Time to read at, such as `2026-12-18T10:00Z`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
     pub at: Option<String>,
 }
 
 /// Fields of `take`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TakeOp {
     /// The prefix to take a key from.
+    #[schemars(with = "schema::Bytes")]
     pub prefix: String,
     /// Sort order that determines the first key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Order")]
     pub order: Option<Order>,
-    /// Moves the key by replacing its prefix with this one.
+    /// Moves the key by replacing its prefix with this one. If omitted, the key is deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "schema::Bytes")]
     pub to: Option<String>,
-    /// Time to live of the moved key, counted from this write.
+    /// Time to live, counted from this write. The minimum is 100 ms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "schema::Integer")]
     pub ttl_ms: Option<Decimal>,
-    /// Lease to attach the moved key to.
+    /// Attaches the key to this lease. Cannot be combined with `ttl_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "schema::Integer")]
     pub lease: Option<Decimal>,
     /// Restores the value under the original key when the moved key expires.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schemars(with = "schema::Flag")]
     pub put_back: bool,
 }
 
-/// Fields of `count` and `delete_range`: either `prefix`, or `start` and `end`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// Fields of `count` and `delete_range`: either `prefix`, or `start` and `end`. With neither, the range covers all
+/// keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "KeyRange")]
 pub struct KeysOp {
     /// Selects all keys with this prefix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "schema::Bytes")]
     pub prefix: Option<String>,
     /// Inclusive start of the range; defaults to the start of the key space.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "schema::Bytes")]
     pub start: Option<String>,
     /// Exclusive end of the range; defaults to the end of the key space.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "schema::Bytes")]
     pub end: Option<String>,
 }
 
 /// Fields of `delete`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KeyOp {
     /// The key.
+    #[schemars(with = "schema::Bytes")]
     pub key: String,
 }
 
-/// Fields of `range`: either `prefix`, or `start` and `end`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// Fields of `range`: either `prefix`, or `start` and `end`. With neither, the range covers all keys. The result is
+/// truncated once its keys and values exceed 1048576 bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RangeOp {
     /// Selects all keys with this prefix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "schema::Bytes")]
     pub prefix: Option<String>,
     /// Inclusive start of the range; defaults to the start of the key space.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "schema::Bytes")]
     pub start: Option<String>,
     /// Exclusive end of the range; defaults to the end of the key space.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "schema::Bytes")]
     pub end: Option<String>,
-    /// Maximum number of items. If omitted or 0, the maximum page size applies.
+    /// Maximum number of items. 0 means `limits.page_items_max`, which is also the upper limit.
     #[serde(default, deserialize_with = "lenient_u64")]
+    #[schemars(with = "schema::Integer")]
     pub limit: u64,
     /// Sort order; defaults to ascending key order.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Order")]
     pub order: Option<Order>,
     /// Revision to read at.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "schema::Integer")]
     pub revision: Option<Decimal>,
     /// Time to read at, such as `2026-12-18T10:00Z`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
     pub at: Option<String>,
 }
 

@@ -1,22 +1,25 @@
 //! The response of `POST /v1/txn`.
 
+use super::schema;
 use super::{Decimal, Encoding, Item, TextError};
 use crate::v1;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The result of a transaction.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TxnAnswer {
     /// Whether the comparisons held.
     pub succeeded: bool,
     /// Revision of the transaction's writes, or the latest revision if it wrote nothing.
+    #[schemars(with = "schema::Revision")]
     pub revision: Decimal,
     /// One result per executed operation, in order.
     pub results: Vec<OpResult>,
 }
 
 /// The result of one operation.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OpResult {
     /// The result of a put.
@@ -53,6 +56,7 @@ pub enum OpResult {
         /// The item before it was taken; null if no key matched.
         item: Option<Item>,
         /// The new key; null unless the item was moved.
+        #[schemars(with = "Option<schema::Bytes>")]
         moved_to: Option<String>,
     },
 }

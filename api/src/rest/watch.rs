@@ -1,11 +1,13 @@
 //! JSON documents for watch events and for the version history of a key.
 
+use super::schema;
 use super::{Decimal, Encoding, Item, TextError};
 use crate::v1;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The type of a change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ChangeKind {
     /// The key was written.
@@ -15,15 +17,17 @@ pub enum ChangeKind {
 }
 
 /// A change to one key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Change {
     /// Revision of the change.
+    #[schemars(with = "schema::Revision")]
     pub revision: Decimal,
     /// Whether the key was written or deleted.
     pub kind: ChangeKind,
     /// The key, in the document's encoding.
+    #[schemars(with = "schema::Bytes")]
     pub key: String,
-    /// Whether an expiry caused the change; omitted if false.
+    /// Set if the expiry of a TTL or lease caused the change; omitted otherwise.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expired: bool,
     /// The user who made the change; omitted if unknown.
@@ -31,9 +35,11 @@ pub struct Change {
     pub by: String,
     /// The item that was written; omitted for a deletion.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Item")]
     pub item: Option<Item>,
     /// The previous item, if it was requested and the key existed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Item")]
     pub previous: Option<Item>,
 }
 
@@ -58,24 +64,25 @@ impl Change {
 }
 
 /// The data of a `GET /v1/watch` event: the changes of one revision, or a progress notification if there are none.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Changes {
     /// The revision.
+    #[schemars(with = "schema::Revision")]
     pub revision: Decimal,
-    /// The changes, in key order.
+    /// The changes at this revision, in key order; empty in a progress event.
     pub changes: Vec<Change>,
-    /// Whether this revision continues in the next event; omitted if false.
+    /// Set if the revision continues in the next event, in which case this event has no id; omitted otherwise.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub more: bool,
-    /// Whether the node is out of date; omitted if false.
+    /// Set if the node has not been up to date for five seconds; omitted otherwise.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stale: bool,
 }
 
 /// Response of `GET /v1/kv/{key}?history=N`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Versions {
-    /// The changes, newest first.
+    /// The changes, newest first. `previous` and `expired` are not set.
     pub changes: Vec<Change>,
     /// Whether older changes are available.
     pub more: bool,

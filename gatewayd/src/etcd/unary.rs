@@ -5,12 +5,12 @@ use super::calls::UnaryHandler;
 use super::decoder::DecodeError;
 use super::format::Reply;
 use super::{Exchange, Format, Response};
-use crate::grpc::{parse_timeout_ms, without_margin};
 use crate::limits::byte_budget::{Metered, RequestCapacity};
 use crate::limits::memory::SMALL_BYTES;
 use crate::limits::request_queue::Need;
 use crate::limits::responses::{ResponseBody, ResponseCapacity, ResponseKind, wait_for_capacity};
 use crate::limits::uploads::Uploads;
+use crate::pipeline::deadline::{Deadlines, client_timeout_ms};
 use crate::rest::convert;
 use crate::service::etcd::{EtcdError, Listed};
 use axum::extract::Request;
@@ -22,35 +22,6 @@ use mareedb_api::ApiError;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// The time for executing a request without `grpc-timeout`, as in an etcd with default settings.
-const DEFAULT_TIMEOUT_MS: u64 = 7_000;
-
-/// The time limits of a call. Waiting for memory does not count as execution, just as etcd does not time an upload.
-#[derive(Clone, Copy)]
-pub(super) struct Deadlines {
-    /// The end of all waits for memory.
-    pub(super) waiting: Instant,
-    /// The client's deadline, if it has one.
-    given: Option<Instant>,
-    /// The time for one execution. Sessions are retained for long enough only up to `limits.timeout_ms_max` (ONCE-1).
-    execution: Duration,
-}
-
-impl Deadlines {
-    fn new(now: Instant, given_ms: Option<u64>, max_ms: u64) -> Deadlines {
-        let given = given_ms.map(|ms| now + Duration::from_millis(without_margin(ms)));
-        let execution_ms = if given.is_some() { max_ms } else { without_margin(DEFAULT_TIMEOUT_MS).min(max_ms) };
-        let waiting = given.unwrap_or(now + Duration::from_millis(max_ms));
-        Deadlines { waiting, given, execution: Duration::from_millis(execution_ms) }
-    }
-
-    /// Returns the deadline of an execution that starts at `now`.
-    pub(super) fn execution(self, now: Instant) -> Instant {
-        let end = now + self.execution;
-        self.given.map_or(end, |given| given.min(end))
-    }
-}
 
 /// Converts the error of a [`Metered`] body.
 fn body_error(status: tonic::Status) -> EtcdError {
@@ -108,8 +79,7 @@ impl Exchange<'_> {
     }
 
     pub(super) fn deadlines(&self, headers: &HeaderMap) -> Deadlines {
-        let given = headers.get("grpc-timeout").and_then(|text| parse_timeout_ms(text.to_str().ok()?));
-        Deadlines::new(Instant::now(), given, self.api.router.config.limits.timeout_ms_max)
+        Deadlines::new(Instant::now(), client_timeout_ms(headers), self.api.router.config.limits.timeout_ms_max)
     }
 
     /// Reads a body to its end (BODY-1). Returns its only message, and the capacity that the message holds.
@@ -203,19 +173,5 @@ impl Exchange<'_> {
                 budget.count_rejection();
             }
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_call_waits_until_its_deadline_and_then_has_its_whole_time_to_execute() {
-        let started = Instant::now();
-        let all = [Some(300_000), Some(30_000), None].map(|given_ms| Deadlines::new(started, given_ms, 60_000));
-        let later = started + Duration::from_secs(20);
-        let seconds = |at: Instant| (at - started).as_millis().div_ceil(1_000);
-        assert_eq!(all.map(|it| [it.waiting, it.execution(later)].map(seconds)), [[300, 80], [30, 30], [60, 27]]);
     }
 }

@@ -1,6 +1,7 @@
 //! The gRPC backup service.
 
 use super::{GrpcResult, Handlers, with_timeout};
+use crate::pipeline::operation;
 use mareedb_api::v1;
 use mareedb_api::v1::backups_server::Backups;
 use tonic::Request;
@@ -9,17 +10,17 @@ use tonic::Request;
 impl Backups for Handlers {
     async fn begin(&self, request: Request<v1::BeginBackupRequest>) -> GrpcResult<v1::BackupMoment> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("backup", self.services.backups.begin_backup(&caller, request)).await
+        self.measure(&operation::BEGIN_BACKUP, self.services.backups.begin_backup(&caller, request)).await
     }
 
     async fn read(&self, request: Request<v1::ReadBackupRequest>) -> GrpcResult<v1::BackupPage> {
         let request = with_timeout(&self.router, request, |request| &mut request.timeout_ms);
-        self.measure("backup", self.services.backups.read_backup(request)).await
+        self.measure(&operation::READ_BACKUP, self.services.backups.read_backup(request)).await
     }
 
     async fn restore(&self, request: Request<v1::RestoreRequest>) -> GrpcResult<v1::RestoreResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("restore", self.services.backups.restore(&caller, request)).await
+        self.measure(&operation::RESTORE, self.services.backups.restore(&caller, request)).await
     }
 
     async fn abandon_restore(
@@ -27,6 +28,6 @@ impl Backups for Handlers {
         request: Request<v1::AbandonRestoreRequest>,
     ) -> GrpcResult<v1::AbandonRestoreResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("restore", self.services.backups.abandon_restore(&caller, request)).await
+        self.measure(&operation::RESTORE, self.services.backups.abandon_restore(&caller, request)).await
     }
 }

@@ -2,6 +2,7 @@
 
 use super::{GrpcResult, Handlers};
 use crate::auth::Caller;
+use crate::pipeline::{Operation, operation};
 use crate::service::licence;
 use crate::status::elections;
 use mareedb_api::v1;
@@ -28,36 +29,36 @@ impl Cluster for Handlers {
             let leader = self.services.cluster.transfer_to(&request.to, deadline).await?;
             Ok(v1::TransferLeadershipResponse { leader })
         };
-        self.measure("transfer_leadership", transfer).await
+        self.measure(&operation::TRANSFER_LEADERSHIP, transfer).await
     }
 
     async fn add_node(&self, request: Request<v1::AddNodeRequest>) -> GrpcResult<v1::JobsResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
         let action =
             MembersAction::Add { addr: request.addr, replaces: request.replace, reads_only: request.reads_only };
-        self.change_members(&caller, "add_node", action, request.timeout_ms).await
+        self.change_members(&caller, &operation::ADD_NODE, action, request.timeout_ms).await
     }
 
     async fn remove_node(&self, request: Request<v1::RemoveNodeRequest>) -> GrpcResult<v1::JobsResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
         let action = MembersAction::Remove { name: request.name, force: request.force };
-        self.change_members(&caller, "remove_node", action, request.timeout_ms).await
+        self.change_members(&caller, &operation::REMOVE_NODE, action, request.timeout_ms).await
     }
 
     async fn cancel_job(&self, request: Request<v1::CancelJobRequest>) -> GrpcResult<v1::JobsResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
         let action = MembersAction::Cancel { name: request.name };
-        self.change_members(&caller, "cancel_job", action, request.timeout_ms).await
+        self.change_members(&caller, &operation::CANCEL_JOB, action, request.timeout_ms).await
     }
 
     async fn jobs(&self, request: Request<v1::JobsRequest>) -> GrpcResult<v1::JobsResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.change_members(&caller, "jobs", MembersAction::Jobs, request.timeout_ms).await
+        self.change_members(&caller, &operation::JOBS, MembersAction::Jobs, request.timeout_ms).await
     }
 
     async fn finalize(&self, request: Request<v1::FinalizeRequest>) -> GrpcResult<v1::JobsResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.change_members(&caller, "finalize", MembersAction::Finalize, request.timeout_ms).await
+        self.change_members(&caller, &operation::FINALIZE, MembersAction::Finalize, request.timeout_ms).await
     }
 
     async fn install_licence(&self, request: Request<v1::InstallLicenceRequest>) -> GrpcResult<v1::Licence> {
@@ -66,7 +67,7 @@ impl Cluster for Handlers {
             let deadline = self.router.deadline(request.timeout_ms)?;
             licence::install(&self.services.cluster, &caller, &request.file, deadline).await
         };
-        self.measure("install_licence", installed).await
+        self.measure(&operation::INSTALL_LICENCE, installed).await
     }
 
     async fn drain_node(&self, request: Request<v1::DrainNodeRequest>) -> GrpcResult<v1::DrainNodeResponse> {
@@ -77,7 +78,7 @@ impl Cluster for Handlers {
             self.services.cluster.drain(&request, self.router.deadline(request.timeout_ms)?).await?;
             Ok(v1::DrainNodeResponse {})
         };
-        self.measure("drain_node", drained).await
+        self.measure(&operation::DRAIN_NODE, drained).await
     }
 
     async fn bft(&self, _request: Request<v1::BftRequest>) -> GrpcResult<v1::BftStatus> {
@@ -86,7 +87,8 @@ impl Cluster for Handlers {
 
     async fn set_guard(&self, request: Request<v1::GuardRequest>) -> GrpcResult<v1::BftStatus> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("set_guard", crate::service::bft::set_guard(&self.services.cluster, &caller, request)).await
+        self.measure(&operation::SET_GUARD, crate::service::bft::set_guard(&self.services.cluster, &caller, request))
+            .await
     }
 
     async fn overview(&self, _request: Request<v1::OverviewRequest>) -> GrpcResult<v1::Overview> {
@@ -103,7 +105,7 @@ impl Cluster for Handlers {
             let deadline = self.router.deadline(0)?;
             elections::elections(&self.router, deadline).await
         };
-        self.measure("elections", response).await
+        self.measure(&operation::ELECTIONS, response).await
     }
 }
 
@@ -111,7 +113,7 @@ impl Handlers {
     async fn change_members(
         &self,
         caller: &Caller,
-        operation: &'static str,
+        operation: &'static Operation,
         action: MembersAction,
         timeout_ms: u64,
     ) -> GrpcResult<v1::JobsResponse> {

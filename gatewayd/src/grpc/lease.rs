@@ -1,6 +1,7 @@
 //! The gRPC lease service.
 
 use super::{GrpcResult, Handlers};
+use crate::pipeline::operation;
 use mareedb_api::v1;
 use mareedb_api::v1::leases_server::Leases;
 use tonic::Request;
@@ -9,26 +10,26 @@ use tonic::Request;
 impl Leases for Handlers {
     async fn grant(&self, request: Request<v1::GrantRequest>) -> GrpcResult<v1::Lease> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("grant", self.services.leases.grant(&caller, request)).await
+        self.measure(&operation::GRANT, self.services.leases.grant(&caller, request)).await
     }
 
     async fn renew(&self, request: Request<v1::LeaseRequest>) -> GrpcResult<v1::Lease> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("renew", self.services.leases.renew(&caller, request)).await
+        self.measure(&operation::RENEW, self.services.leases.renew(&caller, request)).await
     }
 
     async fn revoke(&self, request: Request<v1::LeaseRequest>) -> GrpcResult<v1::RevokeResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("revoke", self.services.leases.revoke(&caller, request)).await
+        self.measure(&operation::REVOKE, self.services.leases.revoke(&caller, request)).await
     }
 
     async fn look(&self, request: Request<v1::LeaseRequest>) -> GrpcResult<v1::Lease> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("leases", self.services.leases.get_lease(&caller, request)).await
+        self.measure(&operation::READ_LEASES, self.services.leases.get_lease(&caller, request)).await
     }
 
     async fn list(&self, request: Request<v1::ListLeasesRequest>) -> GrpcResult<v1::ListLeasesResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("leases", self.services.leases.list_leases(&caller, request)).await
+        self.measure(&operation::READ_LEASES, self.services.leases.list_leases(&caller, request)).await
     }
 }

@@ -1,6 +1,7 @@
 //! The gRPC lock service.
 
 use super::{GrpcResult, Handlers};
+use crate::pipeline::operation;
 use mareedb_api::v1;
 use mareedb_api::v1::locks_server::Locks;
 use tonic::Request;
@@ -9,11 +10,11 @@ use tonic::Request;
 impl Locks for Handlers {
     async fn lock(&self, request: Request<v1::LockRequest>) -> GrpcResult<v1::LockResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("lock", self.services.locks.lock(&caller, request)).await
+        self.measure(&operation::LOCK, self.services.locks.lock(&caller, request)).await
     }
 
     async fn holders(&self, request: Request<v1::HoldersRequest>) -> GrpcResult<v1::HoldersResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("range", self.services.locks.holders(&caller, request)).await
+        self.measure(&operation::HOLDERS, self.services.locks.holders(&caller, request)).await
     }
 }

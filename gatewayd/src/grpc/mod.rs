@@ -18,6 +18,8 @@ use crate::console::Console;
 use crate::daemons::StatusPages;
 use crate::limits::decoding::{self, LimitedCodec};
 use crate::limits::responses;
+use crate::pipeline::deadline::{client_timeout_ms, fill_timeout};
+use crate::pipeline::{Operation, operation};
 use crate::router::Router;
 use crate::service::Services;
 use crate::service::kv::KvService;
@@ -41,28 +43,8 @@ use std::sync::Arc;
 use tonic::service::{Routes, RoutesBuilder};
 use tonic::{Code, Request, Response, Status};
 
-/// The path prefix of all Maree-DB services.
-pub const PATHS: &str = "/mareedb.v1.";
-/// The path prefix of the standard health service.
-pub(crate) const HEALTH_PATHS: &str = "/grpc.health.v1.Health/";
 /// The size of the gRPC message prefix, which holds the compression flag and the length.
 pub(crate) const PREFIX_BYTES: usize = 5;
-/// The read-only methods of the `Cluster` service.
-const READS: [&str; 6] = ["Bft", "Status", "Overview", "History", "Elections", "Jobs"];
-/// The mutating methods of the `Trust` service.
-const MUTATIONS: [&str; 3] = ["Seal", "Rebuild", "Release"];
-
-/// Returns whether the method at `path` modifies the cluster.
-pub(crate) fn changes_cluster(path: &str) -> bool {
-    let call = path.strip_prefix("/mareedb.v1.Cluster/");
-    let trust_call = path.strip_prefix("/mareedb.v1.Trust/");
-    call.is_some_and(|call| !READS.contains(&call))
-        || trust_call.is_some_and(|call| MUTATIONS.contains(&call))
-        || path.strip_prefix("/mareedb.v1.Partitioning/").is_some_and(|call| call != "List")
-}
-
-/// The time reserved from a client's deadline for sending the response, capped at a tenth of the deadline.
-const RESPONSE_MARGIN_MS_MAX: u64 = 100;
 
 type GrpcResult<T> = Result<Response<T>, Status>;
 
@@ -149,39 +131,10 @@ fn caller_of<T>(request: &Request<T>) -> Caller {
 
 /// Extracts the request message, deriving its timeout from `grpc-timeout` if it has none.
 fn with_timeout<T>(router: &Router, request: Request<T>, timeout_ms: fn(&mut T) -> &mut u64) -> T {
-    let given = request.metadata().get("grpc-timeout");
-    let given = given.and_then(|text| parse_timeout_ms(text.to_str().ok()?));
+    let given = client_timeout_ms(request.metadata().as_ref());
     let mut request = request.into_inner();
     fill_timeout(router, given, timeout_ms(&mut request));
     request
-}
-
-/// Derives a missing `timeout_ms` from the client's deadline (`grpc-timeout`), leaving time for the response to arrive
-/// before the client gives up.
-pub(crate) fn fill_timeout(router: &Router, given: Option<u64>, timeout_ms: &mut u64) {
-    if let Some(ms) = given.filter(|_| *timeout_ms == 0) {
-        *timeout_ms = without_margin(ms).min(router.config.limits.timeout_ms_max);
-    }
-}
-
-/// Shortens a client's timeout by the time that the response needs to reach it.
-pub(crate) fn without_margin(ms: u64) -> u64 {
-    (ms - (ms / 10).min(RESPONSE_MARGIN_MS_MAX)).max(1)
-}
-
-/// Parses a `grpc-timeout` value (up to eight digits and a unit) into milliseconds.
-pub(crate) fn parse_timeout_ms(text: &str) -> Option<u64> {
-    let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let number: u64 = number.parse().ok()?;
-    Some(match unit {
-        "H" => number.saturating_mul(3_600_000),
-        "M" => number.saturating_mul(60_000),
-        "S" => number.saturating_mul(1_000),
-        "m" => number,
-        "u" => number / 1_000,
-        "n" => number / 1_000_000,
-        _ => return None,
-    })
 }
 
 impl Handlers {
@@ -192,11 +145,11 @@ impl Handlers {
 
     fn measure<T>(
         &self,
-        operation: &'static str,
+        operation: &'static Operation,
         response: impl Future<Output = Result<T, ApiError>>,
     ) -> impl Future<Output = GrpcResult<T>> {
         let code = |error: &ApiError| error.code.as_str();
-        let response = self.router.metrics.measure(operation, response, code);
+        let response = self.router.metrics.measure(operation.label(), response, code);
         response.map_ok(Response::new).map_err(Status::from)
     }
 }
@@ -287,17 +240,17 @@ pub(crate) fn error_without_details(router: &Router, headers: &HeaderMap) -> Opt
 impl Kv for Handlers {
     async fn put(&self, request: Request<v1::PutRequest>) -> GrpcResult<v1::PutResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("put", self.services.kv.put(&caller, request)).await
+        self.measure(&operation::PUT, self.services.kv.put(&caller, request)).await
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> GrpcResult<v1::GetResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("get", self.services.kv.get(&caller, request)).await
+        self.measure(&operation::GET, self.services.kv.get(&caller, request)).await
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> GrpcResult<v1::DeleteResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("delete", self.services.kv.delete(&caller, request)).await
+        self.measure(&operation::DELETE, self.services.kv.delete(&caller, request)).await
     }
 
     type RangeStream = BoxStream<'static, Result<v1::RangeResponse, Status>>;
@@ -312,7 +265,7 @@ impl Kv for Handlers {
             let (handlers, caller) = (handlers.clone(), caller.clone());
             async move {
                 let page = remaining?.next_page(&handlers.services.kv, &caller);
-                Some(match handlers.measure("range", page).await {
+                Some(match handlers.measure(&operation::RANGE, page).await {
                     Ok(page) => {
                         let (page, remaining) = page.into_inner();
                         (Ok(page), remaining)
@@ -326,7 +279,7 @@ impl Kv for Handlers {
 
     async fn txn(&self, request: Request<v1::TxnRequest>) -> GrpcResult<v1::TxnResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("txn", self.services.kv.txn(&caller, request)).await
+        self.measure(&operation::TXN, self.services.kv.txn(&caller, request)).await
     }
 
     type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
@@ -339,22 +292,22 @@ impl Kv for Handlers {
 
     async fn count(&self, request: Request<v1::RangeRequest>) -> GrpcResult<v1::CountResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("range", self.services.kv.count(&caller, request)).await
+        self.measure(&operation::RANGE, self.services.kv.count(&caller, request)).await
     }
 
     async fn delete_range(&self, request: Request<v1::DeleteRangeRequest>) -> GrpcResult<v1::DeleteRangeResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("delete", self.services.kv.delete_range(&caller, request)).await
+        self.measure(&operation::DELETE_RANGE, self.services.kv.delete_range(&caller, request)).await
     }
 
     async fn versions(&self, request: Request<v1::VersionsRequest>) -> GrpcResult<v1::VersionsResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("range", self.services.kv.versions(&caller, request)).await
+        self.measure(&operation::RANGE, self.services.kv.versions(&caller, request)).await
     }
 
     async fn retention(&self, request: Request<v1::RetentionRequest>) -> GrpcResult<v1::RetentionResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("retention", self.services.kv.retention(&caller, request)).await
+        self.measure(&operation::RETENTION, self.services.kv.retention(&caller, request)).await
     }
 }
 

@@ -1,6 +1,7 @@
 //! The gRPC partitioning service.
 
 use super::{GrpcResult, Handlers};
+use crate::pipeline::operation;
 use crate::service::partitions;
 use mareedb_api::v1;
 use mareedb_api::v1::partitioning_server::Partitioning;
@@ -14,11 +15,12 @@ impl Partitioning for Handlers {
 
     async fn split(&self, request: Request<v1::SplitRequest>) -> GrpcResult<v1::PartitionList> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("split_partition", partitions::split(&self.services.cluster, &caller, request)).await
+        self.measure(&operation::SPLIT_PARTITION, partitions::split(&self.services.cluster, &caller, request)).await
     }
 
     async fn r#move(&self, request: Request<v1::MoveRequest>) -> GrpcResult<v1::PartitionList> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("move_partition", partitions::move_partition(&self.services.cluster, &caller, request)).await
+        self.measure(&operation::MOVE_PARTITION, partitions::move_partition(&self.services.cluster, &caller, request))
+            .await
     }
 }

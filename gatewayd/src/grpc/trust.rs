@@ -1,6 +1,7 @@
 //! The gRPC TamperLock service.
 
 use super::{GrpcResult, Handlers, with_timeout};
+use crate::pipeline::operation;
 use crate::service::tamperlock;
 use mareedb_api::v1;
 use mareedb_api::v1::trust_server::Trust;
@@ -39,7 +40,7 @@ impl Trust for Handlers {
 
     async fn attest(&self, request: Request<v1::AttestRequest>) -> GrpcResult<v1::Attestation> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure("get", crate::service::bft::attest(&self.router, &caller, request)).await
+        self.measure(&operation::ATTEST, crate::service::bft::attest(&self.router, &caller, request)).await
     }
 
     async fn seal(&self, request: Request<v1::SealRequest>) -> GrpcResult<v1::SealResponse> {

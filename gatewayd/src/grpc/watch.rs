@@ -6,6 +6,7 @@
 use super::{Handlers, append_message, trailers};
 use crate::auth::Caller;
 use crate::limits::decoding::{self, LimitedCodec};
+use crate::pipeline::operation;
 use crate::service::watch::Watch;
 use axum::body::Body;
 use axum::extract::Request;
@@ -42,7 +43,10 @@ async fn open(handlers: &Handlers, request: Request) -> Result<Watch, Status> {
     let request = messages.message().await?.ok_or_else(|| ApiError::bad_request("the request has no message"))?;
     // Read the body to its end, because dropping it early resets the stream.
     messages.trailers().await?;
-    Ok(handlers.measure("watch", Watch::open(&handlers.services.watches, &caller, request)).await?.into_inner())
+    Ok(handlers
+        .measure(&operation::WATCH, Watch::open(&handlers.services.watches, &caller, request))
+        .await?
+        .into_inner())
 }
 
 pub(super) async fn serve(handlers: Handlers, request: Request) -> Response {

@@ -1,4 +1,4 @@
-//! The REST routes for users and permissions. Their JSON documents mirror the gRPC messages.
+//! The REST handlers for users and permissions. Their JSON documents mirror the gRPC messages.
 
 use super::App;
 use super::body::read_body;
@@ -9,17 +9,9 @@ use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::Response;
-use axum::routing::get;
 use mareedb_api::{ApiError, v1};
 
-pub(super) fn routes() -> axum::Router<App> {
-    axum::Router::new()
-        .route("/v1/auth", get(status).post(change))
-        .route("/v1/auth/whoami", get(who_am_i))
-        .route("/v1/auth/acts", get(audit_events))
-}
-
-async fn status(
+pub(super) async fn status(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     params: Params,
@@ -29,7 +21,7 @@ async fn status(
     Ok(json(&app.services.auth.auth_status(&caller, request).await?))
 }
 
-async fn change(
+pub(super) async fn change(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     params: Params,
@@ -43,7 +35,7 @@ async fn change(
     Ok(json(&app.services.auth.change_policy(&caller, v1::AuthChange { timeout_ms, ..change }).await?))
 }
 
-async fn who_am_i(
+pub(super) async fn who_am_i(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     params: Params,
@@ -52,7 +44,7 @@ async fn who_am_i(
     Ok(json(&app.services.auth.who_am_i(&caller).await?))
 }
 
-async fn audit_events(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+pub(super) async fn audit_events(State(app): State<App>, params: Params) -> Result<Response, Failure> {
     let request = v1::ActsRequest { limit: params.number("limit")?.unwrap_or(0), timeout_ms: params.timeout_ms() };
     params.finish()?;
     Ok(json(&app.services.auth.audit_events(request).await?))

@@ -1,10 +1,11 @@
-//! The REST routes for BFT mode.
+//! The REST handlers for BFT mode.
 
 use super::App;
 use super::members::NoBody;
 use super::query::Params;
 use super::reply::{Failure, json};
 use crate::auth::Caller;
+use crate::pipeline::operation;
 use crate::service::bft;
 use axum::Extension;
 use axum::extract::State;
@@ -25,7 +26,7 @@ async fn approve(app: &App, caller: &Caller, params: &Params, keys: Vec<Bytes>) 
     let prefix = prefix
         .ok_or_else(|| ApiError::bad_request("parameter prefix is missing; use an empty prefix to select all keys"))?;
     let request = v1::GuardRequest { prefix, keys, timeout_ms: params.timeout_ms() };
-    Ok(json(&app.measure_call("set_guard", bft::set_guard(&app.services.cluster, caller, request)).await?))
+    Ok(json(&app.measure_call(&operation::SET_GUARD, bft::set_guard(&app.services.cluster, caller, request)).await?))
 }
 
 pub(super) async fn set_guard(

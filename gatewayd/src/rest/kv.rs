@@ -1,4 +1,4 @@
-//! The REST routes for keys and transactions.
+//! The REST handlers for keys and transactions.
 
 use super::body::{expected_bytes, read_body};
 use super::condition::condition;
@@ -7,6 +7,7 @@ use super::query::Params;
 use super::reply::{Failure, Json, json};
 use super::{App, token};
 use crate::auth::Caller;
+use crate::pipeline::operation;
 use crate::service::kv::{Page, remaining_ms};
 use axum::Extension;
 use axum::body::Body;
@@ -102,7 +103,7 @@ pub(super) async fn put_key(app: &App, caller: &Caller, params: Params, request:
         let outcome = app.services.kv.put_if(caller, request, &condition).await?;
         Ok(json(&PutAnswer { key, revision: Decimal(outcome.revision) }))
     };
-    app.measure("put", response).await
+    app.measure(&operation::PUT, response).await
 }
 
 pub(super) async fn get(
@@ -165,7 +166,7 @@ pub(super) async fn get_key(app: &App, caller: &Caller, params: Params, request:
         // The content type of `Bytes` is application/octet-stream.
         Ok((headers, more, item.value).into_response())
     };
-    app.measure("get", response).await
+    app.measure(&operation::GET, response).await
 }
 
 /// Serves `GET /v1/kv/{key}?history=N`.
@@ -223,7 +224,7 @@ pub(super) async fn delete_range(
         }
         Ok(json(&DeleteRangeAnswer::from(app.services.kv.delete_range(&caller, request).await?)))
     };
-    app.measure("delete", response).await
+    app.measure(&operation::DELETE_RANGE, response).await
 }
 
 /// Returns the history retention. PUT and DELETE first update it for a prefix.
@@ -251,7 +252,7 @@ pub(super) async fn retention(
             app.services.kv.retention(&caller, v1::RetentionRequest { set, timeout_ms: params.timeout_ms() }).await?;
         Ok(json(&Retention::from_proto(&retained, params.encoding()).map_err(not_text)?))
     };
-    app.measure("retention", response).await
+    app.measure(&operation::RETENTION, response).await
 }
 
 /// Builds the revision header.
@@ -280,7 +281,7 @@ pub(super) async fn delete(
         let outcome = app.services.kv.delete_if(&caller, request, &condition).await?;
         Ok(json(&DeleteAnswer::from(&outcome)))
     };
-    app.measure("delete", response).await
+    app.measure(&operation::DELETE, response).await
 }
 
 pub(super) async fn list(
@@ -332,7 +333,7 @@ pub(super) async fn list(
         let document = document.await?.map_err(not_text)?;
         Ok(([revision_header(revision)], number_headers([(AGE_HEADER, age_ms)]), document).into_response())
     };
-    app.measure("range", response).await
+    app.measure(&operation::RANGE, response).await
 }
 
 pub(super) async fn txn(
@@ -371,7 +372,7 @@ pub(super) async fn txn(
         });
         Ok(document.await?.into_response())
     };
-    app.measure("txn", response).await
+    app.measure(&operation::TXN, response).await
 }
 
 /// Returns the error for results that the requested encoding cannot represent. If the transaction wrote anything, the

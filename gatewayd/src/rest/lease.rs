@@ -1,28 +1,20 @@
-//! The REST routes for leases and locks. A POST may also pass its parameters as fields of a JSON body.
+//! The REST handlers for leases and locks. A POST may also pass its parameters as fields of a JSON body.
 
 use super::body::read_body;
 use super::kv::{idempotency_key, not_text};
 use super::query::Params;
 use super::reply::{Failure, json};
-use super::{App, LEASES, LOCKS};
+use super::{App, LOCKS};
 use crate::auth::Caller;
+use crate::pipeline::operation;
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
-use axum::routing::{get, post};
 use bytes::Bytes;
 use mareedb_api::rest::{Decimal, Holders, Lease, Leases, LockAnswer, RevokeAnswer, decode_key};
 use mareedb_api::{ApiError, v1};
-
-pub(super) fn routes() -> axum::Router<App> {
-    axum::Router::new()
-        .route(LEASES, get(list).post(grant))
-        .route(&format!("{LEASES}/{{id}}"), get(get_lease).delete(revoke))
-        .route(&format!("{LEASES}/{{id}}/keep-alive"), post(renew))
-        .route(&format!("{LOCKS}{{*name}}"), get(holders).post(lock))
-}
 
 async fn add_body(app: &App, params: &mut Params, body: Body) -> Result<(), ApiError> {
     let deadline = app.router.deadline(params.timeout_ms())?;
@@ -42,7 +34,7 @@ fn document(lease: &v1::Lease, params: &Params) -> Result<Lease, ApiError> {
     Lease::from_proto(lease, params.encoding()).map_err(not_text)
 }
 
-async fn grant(
+pub(super) async fn grant(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     mut params: Params,
@@ -61,10 +53,10 @@ async fn grant(
         };
         Ok(json(&document(&app.services.leases.grant(&caller, request).await?, &params)?))
     };
-    app.measure("grant", response).await
+    app.measure(&operation::GRANT, response).await
 }
 
-async fn renew(
+pub(super) async fn renew(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
@@ -75,10 +67,10 @@ async fn renew(
         let lease = app.services.leases.renew(&caller, lease_request(&id, &params, &headers)?).await?;
         Ok(json(&document(&lease, &params)?))
     };
-    app.measure("renew", response).await
+    app.measure(&operation::RENEW, response).await
 }
 
-async fn revoke(
+pub(super) async fn revoke(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
@@ -89,10 +81,10 @@ async fn revoke(
         let result = app.services.leases.revoke(&caller, lease_request(&id, &params, &headers)?).await?;
         Ok(json(&RevokeAnswer { revision: Decimal(result.revision) }))
     };
-    app.measure("revoke", response).await
+    app.measure(&operation::REVOKE, response).await
 }
 
-async fn get_lease(
+pub(super) async fn get_lease(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
@@ -103,10 +95,10 @@ async fn get_lease(
         let lease = app.services.leases.get_lease(&caller, lease_request(&id, &params, &headers)?).await?;
         Ok(json(&document(&lease, &params)?))
     };
-    app.measure("leases", response).await
+    app.measure(&operation::READ_LEASES, response).await
 }
 
-async fn list(
+pub(super) async fn list(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     params: Params,
@@ -122,7 +114,7 @@ async fn list(
         let leases = found.iter().map(|lease| document(lease, &params));
         Ok(json(&Leases { leases: leases.collect::<Result<_, _>>()? }))
     };
-    app.measure("leases", response).await
+    app.measure(&operation::READ_LEASES, response).await
 }
 
 fn name_of(uri: &Uri) -> Result<Bytes, ApiError> {
@@ -130,7 +122,7 @@ fn name_of(uri: &Uri) -> Result<Bytes, ApiError> {
     decode_key(raw).map_err(|error| ApiError::bad_request(format!("invalid lock name in the path: {error}")))
 }
 
-async fn lock(
+pub(super) async fn lock(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -157,10 +149,10 @@ async fn lock(
         let key = params.encoding().write(&held.key).map_err(not_text)?;
         Ok(json(&LockAnswer { key, lease: Decimal(held.lease), token: Decimal(held.token) }))
     };
-    app.measure("lock", response).await
+    app.measure(&operation::LOCK, response).await
 }
 
-async fn holders(
+pub(super) async fn holders(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -175,5 +167,5 @@ async fn holders(
             .await?;
         Ok(json(&Holders::from_proto(&found, params.encoding()).map_err(not_text)?))
     };
-    app.measure("range", response).await
+    app.measure(&operation::HOLDERS, response).await
 }

@@ -1,10 +1,11 @@
-//! The REST routes for membership changes.
+//! The REST handlers for membership changes.
 
 use super::App;
 use super::body::read_short_body;
 use super::query::Params;
 use super::reply::{Failure, json};
 use crate::auth::Caller;
+use crate::pipeline::{Operation, operation};
 use crate::service::licence;
 use axum::Extension;
 use axum::body::Body;
@@ -53,7 +54,7 @@ impl FromRequestParts<App> for Name {
 async fn change(
     app: &App,
     caller: &Caller,
-    operation: &'static str,
+    operation: &'static Operation,
     params: Params,
     action: MembersAction,
 ) -> Result<Response, Failure> {
@@ -68,7 +69,7 @@ pub(super) async fn jobs(
     Extension(caller): Extension<Caller>,
     params: Params,
 ) -> Result<Response, Failure> {
-    change(&app, &caller, "jobs", params, MembersAction::Jobs).await
+    change(&app, &caller, &operation::JOBS, params, MembersAction::Jobs).await
 }
 
 pub(super) async fn add(
@@ -81,7 +82,7 @@ pub(super) async fn add(
         replaces: params.text("replace").unwrap_or_default(),
         reads_only: params.flag("reads_only")?,
     };
-    change(&app, &caller, "add_node", params, action).await
+    change(&app, &caller, &operation::ADD_NODE, params, action).await
 }
 
 pub(super) async fn remove(
@@ -91,7 +92,7 @@ pub(super) async fn remove(
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
     let force = params.flag("force")?;
-    change(&app, &caller, "remove_node", params, MembersAction::Remove { name, force }).await
+    change(&app, &caller, &operation::REMOVE_NODE, params, MembersAction::Remove { name, force }).await
 }
 
 pub(super) async fn cancel(
@@ -100,7 +101,7 @@ pub(super) async fn cancel(
     Name(name): Name,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
-    change(&app, &caller, "cancel_job", params, MembersAction::Cancel { name }).await
+    change(&app, &caller, &operation::CANCEL_JOB, params, MembersAction::Cancel { name }).await
 }
 
 pub(super) async fn finalize(
@@ -108,7 +109,7 @@ pub(super) async fn finalize(
     Extension(caller): Extension<Caller>,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
-    change(&app, &caller, "finalize", params, MembersAction::Finalize).await
+    change(&app, &caller, &operation::FINALIZE, params, MembersAction::Finalize).await
 }
 
 /// Installs a licence. The request body is the unmodified licence file.
@@ -123,8 +124,9 @@ pub(super) async fn install_licence(
     let file = read_short_body(body, BYTES_MAX, deadline).await?;
     let file =
         file.ok_or_else(|| ApiError::bad_request(format!("a licence file must be at most {BYTES_MAX} bytes")))?;
-    let licence =
-        app.measure_call("install_licence", licence::install(&app.services.cluster, &caller, &file, deadline)).await?;
+    let licence = app
+        .measure_call(&operation::INSTALL_LICENCE, licence::install(&app.services.cluster, &caller, &file, deadline))
+        .await?;
     Ok(json(&Licence::from(&licence)))
 }
 
@@ -138,7 +140,7 @@ async fn set_drained(app: &App, name: &str, params: Params, drains: bool) -> Res
     };
     let deadline = app.router.deadline(request.timeout_ms)?;
     params.finish()?;
-    app.measure_call("drain_node", app.services.cluster.drain(&request, deadline)).await?;
+    app.measure_call(&operation::DRAIN_NODE, app.services.cluster.drain(&request, deadline)).await?;
     Ok(json(&serde_json::json!({})))
 }
 

@@ -1,10 +1,11 @@
-//! The REST routes for listing, splitting and moving partitions.
+//! The REST handlers for listing, splitting and moving partitions.
 
 use super::App;
 use super::members::NoBody;
 use super::query::Params;
 use super::reply::{Failure, json};
 use crate::auth::Caller;
+use crate::pipeline::operation;
 use crate::service::partitions;
 use axum::Extension;
 use axum::extract::State;
@@ -24,7 +25,7 @@ pub(super) async fn split(
     let request = v1::SplitRequest { key: params.bytes("key").unwrap_or_default(), timeout_ms: params.timeout_ms() };
     params.finish()?;
     let call = partitions::split(&app.services.cluster, &caller, request);
-    Ok(json(&app.measure_call("split_partition", call).await?))
+    Ok(json(&app.measure_call(&operation::SPLIT_PARTITION, call).await?))
 }
 
 pub(super) async fn move_one(
@@ -46,5 +47,5 @@ pub(super) async fn move_one(
     };
     params.finish()?;
     let call = partitions::move_partition(&app.services.cluster, &caller, request);
-    Ok(json(&app.measure_call("move_partition", call).await?))
+    Ok(json(&app.measure_call(&operation::MOVE_PARTITION, call).await?))
 }

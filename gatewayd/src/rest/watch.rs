@@ -6,6 +6,7 @@ use super::kv::header_text;
 use super::query::Params;
 use super::reply::Failure;
 use crate::auth::Caller;
+use crate::pipeline::operation;
 use crate::service::watch::{CLUSTER_DIGITS, Watch};
 use axum::Extension;
 use axum::body::Body;
@@ -133,7 +134,7 @@ pub(super) async fn watch(
         let params = Params::parse_with(uri.query().unwrap_or_default(), &["key", "prefix", "start", "end"])?;
         Ok((Watch::open(&app.services.watches, &caller, request(&params, &headers)?).await?, params.encoding()))
     };
-    let (watch, encoding) = app.router.metrics.measure("watch", opened, Failure::code).await?;
+    let (watch, encoding) = app.measure(&operation::WATCH, opened).await?;
     let mut cluster = app.router.cluster_id();
     cluster.truncate(CLUSTER_DIGITS);
     let first = (watch, cluster, format!("retry: {RETRY_MS}\n"));

@@ -1,7 +1,7 @@
 //! Serves `admin.sock`, with gRPC for HTTP/2 clients and REST for all others. The socket's file mode controls access.
 
 use super::middleware::Gate;
-use super::{Port, STOP_LIMIT, ServerContext, serve_admin};
+use super::{STOP_LIMIT, ServerContext, serve_admin};
 use crate::auth::{Client, Transport};
 use crate::daemons::StatusPages;
 use mareedb_ipc::file_broker::{ADMIN_FD, inherited};
@@ -27,18 +27,11 @@ fn is_daemon(pid: i32, status_pages: &StatusPages) -> bool {
     pid != 0 && (is_on_status_page || getpgid(Some(Pid::from_raw(pid))).is_err())
 }
 
-/// Serves the admin socket until shutdown.
-pub(crate) async fn serve(
-    context: ServerContext,
-    status_pages: Arc<StatusPages>,
-    rest: axum::Router,
-    grpc: axum::Router,
-) {
+/// Serves the admin socket until shutdown. `gates` are those of the REST and gRPC ports.
+pub(crate) async fn serve(context: ServerContext, status_pages: Arc<StatusPages>, gates: [Gate; 2]) {
     let listener = inherited(ADMIN_FD).map(std::os::unix::net::UnixListener::from);
     let listener = listener.and_then(|it| it.set_nonblocking(true).and_then(|()| UnixListener::from_std(it)).ok());
     let Some(listener) = listener else { return };
-    let gates =
-        [(rest, Port::Rest), (grpc, Port::Grpc)].map(|(routes, port)| Gate::new(routes, port, context.router.clone()));
     let (mut stop, mut connections) = (context.stop.clone(), JoinSet::new());
     loop {
         let accepted = tokio::select! {

@@ -16,6 +16,7 @@ use crate::limits::pauses::{self, AcceptQueue};
 use crate::limits::responses::Watchdog;
 use crate::peer::Peers;
 use crate::peer::frame::MAGIC;
+use crate::pipeline;
 use crate::router::Router;
 use crate::service::kv::KvService;
 use crate::tls::{HANDSHAKE, Renewals, Socket};
@@ -281,8 +282,8 @@ async fn serve_connection(context: ServerContext, stream: TcpStream, gate: Gate,
         let protocol = Protocol::Etcd(socket.clone());
         return socket.drive(Box::pin(serve_http(&context, stream, gate, renewals, &watchdog, protocol))).await?;
     }
-    // If required TLS is missing, bypass the fast path so that the middleware rejects everything except health checks.
-    if port == Port::Rest || gate.lacks_tls() {
+    // If required TLS is missing, only health checks are admitted, so the fast path would have nothing to serve.
+    if port == Port::Rest || pipeline::lacks_tls(&context.router, gate.client()) {
         let stream = ClientStream::http2(first, stream, port == Port::Grpc);
         return serve_http(&context, stream, gate, renewals, &watchdog, Protocol::Http2).await;
     }
@@ -472,7 +473,7 @@ mod tests {
         context.router.access.confirm(Instant::now());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        let gate = Gate::new(routes, Port::Grpc, context.router.clone());
+        let gate = Gate::new(middleware::Api::Grpc(routes), context.router.clone());
         let serving = tokio::spawn(serve(context, listener, gate));
         (addr, stop, serving)
     }

@@ -2,8 +2,8 @@
 
 use super::headers::{Head, Method};
 use crate::auth::Caller;
-use crate::grpc;
 use crate::grpc::PREFIX_BYTES;
+use crate::pipeline::{Operation, deadline, operation};
 use crate::service::kv::KvService;
 use bytes::{Buf, Bytes, BytesMut};
 use mareedb_api::{ApiError, v1};
@@ -20,6 +20,15 @@ pub enum KvResponse {
 }
 
 impl KvResponse {
+    pub fn method(&self) -> Method {
+        match self {
+            KvResponse::Put(_) => Method::Put,
+            KvResponse::Get(_) => Method::Get,
+            KvResponse::Delete(_) => Method::Delete,
+            KvResponse::Txn(_) => Method::Txn,
+        }
+    }
+
     pub fn len(&self) -> usize {
         match self {
             KvResponse::Put(response) => response.encoded_len(),
@@ -41,13 +50,13 @@ impl KvResponse {
 }
 
 impl Method {
-    /// Returns the `operation` label of this method in metrics.
-    pub fn operation(self) -> &'static str {
+    /// Returns the method's operation. Its service must authorize it, because the fast path does not.
+    pub(super) fn operation(self) -> &'static Operation {
         match self {
-            Method::Put => "put",
-            Method::Get => "get",
-            Method::Delete => "delete",
-            Method::Txn => "txn",
+            Method::Put => &operation::PUT,
+            Method::Get => &operation::GET,
+            Method::Delete => &operation::DELETE,
+            Method::Txn => &operation::TXN,
         }
     }
 }
@@ -61,7 +70,7 @@ pub async fn execute(kv: Arc<KvService>, caller: Caller, head: Head, mut body: B
         })
     };
     let code = |error: &ApiError| error.code.as_str();
-    let operation = head.method.operation();
+    let label = head.method.operation().label();
     macro_rules! carry_out {
         ($request:ty, $answer:path, $call:ident) => {{
             let mut request: $request = crate::limits::decoding::REQUEST_LIMIT.decode(next_message(&mut body)?)?;
@@ -69,8 +78,8 @@ pub async fn execute(kv: Arc<KvService>, caller: Caller, head: Head, mut body: B
             while !body.is_empty() {
                 let _: $request = crate::limits::decoding::REQUEST_LIMIT.decode(next_message(&mut body)?)?;
             }
-            grpc::fill_timeout(&kv.router, head.timeout_ms, &mut request.timeout_ms);
-            let response = kv.router.metrics.measure(operation, kv.$call(&caller, request), code).await;
+            deadline::fill_timeout(&kv.router, head.timeout_ms, &mut request.timeout_ms);
+            let response = kv.router.metrics.measure(label, kv.$call(&caller, request), code).await;
             response.map($answer)
         }};
     }

@@ -6,6 +6,7 @@
 
 use super::huffman;
 use crate::auth::Credential;
+use crate::pipeline::deadline::parse_timeout_ms;
 use bytes::{BufMut, BytesMut};
 use std::sync::Arc;
 
@@ -141,7 +142,7 @@ impl Headers {
             seen.push(name);
             match (name, &value[..]) {
                 (Name::Path, path) => method = Some(method_of(path)?),
-                (Name::Timeout, text) => timeout_ms = Some(crate::grpc::parse_timeout_ms(str::from_utf8(text).ok()?)?),
+                (Name::Timeout, text) => timeout_ms = Some(parse_timeout_ms(str::from_utf8(text).ok()?)?),
                 (Name::Authorization, text) if text.len() <= TOKEN_BYTES_MAX => {
                     token = Some(Arc::new(Some(Credential::parse(text)).filter(Credential::is_token)?));
                 }

@@ -1,8 +1,8 @@
 //! A low-overhead path for unary key-value calls over gRPC.
 //!
 //! For such a call, hyper, tower and tonic take longer than all other work combined. A dedicated task therefore owns
-//! the socket, intercepts these calls ([`connection`]) and proxies everything else to hyper over an in-memory pipe. All
-//! rules of the [middleware](crate::server::middleware) apply here too.
+//! the socket, intercepts these calls ([`connection`]) and proxies everything else to hyper over an in-memory pipe.
+//! Both paths admit a call through `pipeline::admit`.
 //!
 //! The fast path does not handle streaming calls, compressed messages or REST.
 
@@ -16,7 +16,8 @@ mod tests;
 
 use crate::auth::{Caller, Client};
 use crate::limits::byte_budget::{self, RequestCapacity};
-use crate::limits::responses::{self, ClientResponses, OpenRequest, ResponseCapacity, ResponseKind};
+use crate::limits::responses::{self, ClientResponses, OpenRequest, ResponseCapacity};
+use crate::pipeline::{self, Rejection};
 use crate::service::kv::KvService;
 use crate::tls::Socket;
 use bytes::{Buf, Bytes, BytesMut};
@@ -25,9 +26,9 @@ use connection::{Connection, Event, Violation, WAITING_MAX};
 use futures::StreamExt;
 use futures::future::{AbortHandle, Abortable, Aborted};
 use futures::stream::FuturesUnordered;
-use headers::{Head, Method};
+use headers::Head;
 use http::HeaderMap;
-use mareedb_api::{ApiError, ErrorCode};
+use mareedb_api::ApiError;
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::io;
@@ -328,45 +329,24 @@ impl ClientSocket {
 
     /// Admits a new call, or rejects it before reading its body if there is no capacity.
     fn start_call(&mut self, stream: u32, head: Head) {
-        self.client.count_if_plain(&self.kv.router.peers().tls.plain);
-        if self.kv.router.admission.is_full() {
-            let overloaded = OVERLOADED.get_or_init(|| error_headers(&self.kv.router.overloaded()).freeze());
-            let (operation, code) = (head.method.operation(), ErrorCode::Overloaded.as_str());
-            self.kv.router.metrics.count_request(operation, code, Duration::ZERO);
-            return self.connection.fail(stream, overloaded);
-        }
-        let rejection = if head.method == Method::Txn && self.kv.router.is_response_budget_full() {
-            Some(responses::no_capacity())
-        } else {
-            None
-        };
-        let capacity = match rejection {
-            Some(error) => Err(error),
-            None => {
-                let capacity = self.kv.router.request_bytes.reserve_request();
-                capacity.ok_or_else(byte_budget::no_capacity)
-            }
-        };
-        match capacity {
+        let router = &self.kv.router;
+        match pipeline::admit(router, &self.client, head.method.operation(), true) {
             Ok(capacity) => {
                 let incoming = Incoming {
                     head,
-                    capacity,
+                    capacity: capacity.expect("capacity was requested for the body"),
                     body: BytesMut::new(),
                     since: Instant::now(),
                     _open: Some(self.responses.open_request()),
                 };
                 self.incoming.insert(stream, incoming);
             }
-            Err(error) => self.reject(stream, &head, &error),
+            Err(Rejection::NoSlot) => {
+                let overloaded = OVERLOADED.get_or_init(|| error_headers(&router.overloaded()).freeze());
+                self.connection.fail(stream, overloaded);
+            }
+            Err(Rejection::Other(error)) => self.connection.fail(stream, &error_headers(&error)),
         }
-    }
-
-    /// Rejects a call without executing it, and records it in the metrics.
-    fn reject(&mut self, stream: u32, head: &Head, error: &ApiError) {
-        let (operation, code) = (head.method.operation(), error.code.as_str());
-        self.kv.router.metrics.count_request(operation, code, Duration::ZERO);
-        self.connection.fail(stream, &error_headers(error));
     }
 
     fn on_body(&mut self, stream: u32, bytes: BytesMut, is_end: bool) {
@@ -383,7 +363,8 @@ impl ClientSocket {
         };
         if let Some(error) = error {
             if let Some(incoming) = self.incoming.remove(&stream) {
-                self.reject(stream, &incoming.head, &error);
+                pipeline::count_rejection(&self.kv.router, incoming.head.method.operation(), error.code);
+                self.connection.fail(stream, &error_headers(&error));
             }
             return;
         }
@@ -417,10 +398,7 @@ impl ClientSocket {
             Ok(response) => response,
             Err(error) => return self.connection.fail(stream, &error_headers(&error)),
         };
-        let kind = match response {
-            KvResponse::Get(_) => ResponseKind::Read,
-            KvResponse::Put(_) | KvResponse::Delete(_) | KvResponse::Txn(_) => ResponseKind::Written,
-        };
+        let kind = response.method().operation().response;
         let len = response.len();
         let Some(capacity) = self.responses.reserve(kind, &self.kv.router.response_bytes, len) else {
             let error = responses::no_capacity();

@@ -1,4 +1,4 @@
-//! The REST routes for TamperLock. Each group is served as a C2SP tlog-tiles log below `/v1/tamperlock/{group}/`.
+//! The REST handlers for TamperLock. Each group is served as a C2SP tlog-tiles log below `/v1/tamperlock/{group}/`.
 
 mod tile_path;
 
@@ -13,34 +13,13 @@ use axum::extract::{FromRequestParts, Path, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
 use mareedb_api::{ApiError, ErrorCode, v1};
 use serde::Deserialize;
 use tile_path::TilePath;
 
-const SEAL: &str = "/v1/tamperlock/seal";
-const REBUILD: &str = "/v1/tamperlock/rebuild";
-const RELEASE: &str = "/v1/tamperlock/release";
-/// The paths that modify state.
-pub(super) const MUTATIONS: [&str; 3] = [SEAL, REBUILD, RELEASE];
-
-pub(super) fn routes() -> axum::Router<App> {
-    axum::Router::new()
-        .route("/v1/tamperlock", get(status))
-        .route("/v1/tamperlock/receipt", get(receipt_by_key))
-        .route("/v1/tamperlock/{group}/checkpoint", get(checkpoint))
-        .route("/v1/tamperlock/{group}/receipt", get(receipt))
-        .route("/v1/tamperlock/{group}/proof", get(proof))
-        .route("/v1/tamperlock/{group}/consistency", get(consistency))
-        .route("/v1/tamperlock/{group}/tile/{*tile}", get(tile))
-        .route(SEAL, post(seal))
-        .route(REBUILD, post(rebuild))
-        .route(RELEASE, post(release))
-}
-
 /// The path parameters of a per-group route.
 #[derive(Deserialize)]
-struct GroupPath {
+pub(super) struct GroupPath {
     group: u64,
     /// The part of the path after `tile/`.
     #[serde(default)]
@@ -67,7 +46,7 @@ fn required(params: &Params, name: &'static str) -> Result<u64, ApiError> {
     params.number(name)?.ok_or_else(missing)
 }
 
-async fn status(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Response, Failure> {
     params.finish()?;
     Ok(json(&tamperlock::status(&app.router).await?))
 }
@@ -87,7 +66,7 @@ fn wants_json(params: &Params, headers: &HeaderMap) -> Result<bool, ApiError> {
     }
 }
 
-async fn checkpoint(
+pub(super) async fn checkpoint(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     group_path: GroupPath,
@@ -104,7 +83,7 @@ async fn checkpoint(
     Ok(signed.checkpoint.into_response())
 }
 
-async fn receipt(
+pub(super) async fn receipt(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     group_path: GroupPath,
@@ -114,7 +93,7 @@ async fn receipt(
     receipt_response(&app, &caller, request, params).await
 }
 
-async fn receipt_by_key(
+pub(super) async fn receipt_by_key(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     params: Params,
@@ -136,7 +115,7 @@ async fn receipt_response(
     Ok(json(&tamperlock::receipt(&app.router, caller, request).await?))
 }
 
-async fn proof(
+pub(super) async fn proof(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     group_path: GroupPath,
@@ -152,7 +131,7 @@ async fn proof(
     Ok(json(&tamperlock::proof(&app.router, &caller, request).await?))
 }
 
-async fn consistency(
+pub(super) async fn consistency(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     group_path: GroupPath,
@@ -168,7 +147,7 @@ async fn consistency(
     Ok(json(&tamperlock::consistency(&app.router, &caller, request).await?))
 }
 
-async fn tile(
+pub(super) async fn tile(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
     group_path: GroupPath,
@@ -190,14 +169,14 @@ async fn tile(
     Ok(tile.data.into_response())
 }
 
-async fn seal(State(app): State<App>, NoBody(params): NoBody) -> Result<Response, Failure> {
+pub(super) async fn seal(State(app): State<App>, NoBody(params): NoBody) -> Result<Response, Failure> {
     params.finish()?;
     let timeout_ms = params.timeout_ms();
     let started = tamperlock::seal(&app.router, v1::SealRequest { timeout_ms });
     Ok(json(&started.await?))
 }
 
-async fn rebuild(State(app): State<App>, NoBody(params): NoBody) -> Result<Response, Failure> {
+pub(super) async fn rebuild(State(app): State<App>, NoBody(params): NoBody) -> Result<Response, Failure> {
     let request = v1::RebuildRequest {
         node: params.text("node").unwrap_or_default(),
         from: params.text("from").unwrap_or_default(),
@@ -208,7 +187,7 @@ async fn rebuild(State(app): State<App>, NoBody(params): NoBody) -> Result<Respo
     Ok(json(&tamperlock::rebuild(&app.router, request).await?))
 }
 
-async fn release(State(app): State<App>, NoBody(params): NoBody) -> Result<Response, Failure> {
+pub(super) async fn release(State(app): State<App>, NoBody(params): NoBody) -> Result<Response, Failure> {
     let request = v1::ReleaseRequest {
         node: params.text("node").unwrap_or_default(),
         group: params.number("group")?,

@@ -1,12 +1,12 @@
-//! Authorizes a request by the [`Rule`] of its route before the body is read. All operator actions are written to the
-//! audit log here.
+//! Authorizes a request by the [`Rule`] of its operation before the body is read. All operator actions are written to
+//! the audit log here.
 
-use super::route_rules::Rule;
+use super::operation::Rule;
 use super::slow_body::CheckedAtEnd;
+use super::{GRPC_PATHS, Protocol};
 use crate::auth::audit::{Entry, Event, Subject};
 use crate::auth::{Caller, Client, Credential, ReadConsistency, Requirement};
 use crate::router::Router;
-use crate::server::Port;
 use axum::body::Body;
 use http::{Request, Response};
 use mareedb_api::error::ERROR_CODE;
@@ -17,29 +17,29 @@ use std::sync::Arc;
 
 /// The authorization state of one request.
 pub(crate) struct RequestAuth {
-    pub(super) caller: Caller,
+    pub(crate) caller: Caller,
     rule: Rule,
-    port: Port,
+    protocol: Protocol,
     /// The REST method and path, or the gRPC method. Empty unless the request is an audited action.
     call: String,
 }
 
 impl RequestAuth {
     /// Identifies the caller.
-    pub(crate) fn new<B>(request: &Request<B>, rule: Rule, port: Port, client: Arc<Client>) -> RequestAuth {
+    pub(crate) fn new<B>(request: &Request<B>, rule: Rule, protocol: Protocol, client: Arc<Client>) -> RequestAuth {
         let mut caller = Caller::new(client, Credential::from_headers(request.headers()));
         let mut call = String::new();
         if matches!(rule, Rule::Needs(_, Requirement::Privilege(power), _) if !matches!(power, Power::Monitor | Power::Proofs))
         {
             caller.audit_context = Some(Arc::default());
-            call = match port {
-                Port::Rest => {
+            call = match protocol {
+                Protocol::Rest => {
                     format!("{} {}", request.method(), request.uri().path_and_query().map_or("", |it| it.as_str()))
                 }
-                Port::Grpc | Port::Etcd => request.uri().path().trim_start_matches(crate::grpc::PATHS).into(),
+                Protocol::Grpc => request.uri().path().trim_start_matches(GRPC_PATHS).into(),
             };
         }
-        RequestAuth { caller, rule, port, call }
+        RequestAuth { caller, rule, protocol, call }
     }
 
     /// Authorizes the request. Returns its pending audit log entry, if it needs one.
@@ -51,10 +51,10 @@ impl RequestAuth {
             Rule::Unlisted
                 if router.access.policy(ReadConsistency::Local).is_some_and(|policy| policy.mode != AuthMode::Off) =>
             {
-                return Err(match self.port {
-                    Port::Rest => ApiError::new(ErrorCode::NotFound, "unknown path")
+                return Err(match self.protocol {
+                    Protocol::Rest => ApiError::new(ErrorCode::NotFound, "unknown path")
                         .with_remedy("See /openapi.json for the available paths."),
-                    Port::Grpc | Port::Etcd => ApiError::new(ErrorCode::Unsupported, "unknown gRPC method"),
+                    Protocol::Grpc => ApiError::new(ErrorCode::Unsupported, "unknown gRPC method"),
                 });
             }
             // The request is checked again after decoding, where it can wait for the policy until its own timeout.
@@ -120,9 +120,9 @@ mod tests {
         for mode in [AuthMode::Off, AuthMode::On, AuthMode::Closed] {
             let policy = mareedb_api::v1::Policy { number: 1, mode: mode.into(), ..Default::default() };
             node.router.access.set_policy(Policy::decode(policy.encode_to_vec().into()));
-            for port in [Port::Rest, Port::Grpc] {
+            for protocol in [Protocol::Rest, Protocol::Grpc] {
                 let client = Arc::new(Client::local(Transport::Plain));
-                let request = RequestAuth::new(&Request::new(()), Rule::Unlisted, port, client);
+                let request = RequestAuth::new(&Request::new(()), Rule::Unlisted, protocol, client);
                 assert_eq!(request.authorize(&node.router).await.is_ok(), mode == AuthMode::Off, "mode {mode:?}");
             }
         }

@@ -1,0 +1,190 @@
+//! The operations of the API, each with its permission, its treatment under overload and its label in the metrics. A
+//! gRPC method and its REST route share one entry. While authentication is enabled, anything not listed here is
+//! rejected (SEC-3).
+
+use super::GRPC_PATHS;
+use crate::auth::{ReadConsistency, Requirement};
+use crate::limits::responses::ResponseKind;
+use Shedding::{BySlots, BySlotsAndMemory};
+use mareedb_api::values::Power;
+
+/// The access rule of an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rule {
+    /// A health check, which is served even without TLS.
+    Health,
+    /// The operation is public, or its handler checks the caller itself.
+    Open,
+    /// The operation requires a permission. Holds a display name, the requirement and how fresh the policy must be.
+    Needs(&'static str, Requirement<'static>, ReadConsistency),
+    /// The operation does not exist.
+    Unlisted,
+}
+
+const KEYS: Rule = Rule::Needs("keys", Requirement::AnyKey, ReadConsistency::Linearizable);
+/// Any permission is sufficient, because clients use the status to discover the members.
+const STATUS: Rule = Rule::Needs("status", Requirement::AnyPermission, ReadConsistency::Local);
+/// Partition boundaries are key prefixes, which not every user may read.
+const PARTITIONS: Rule = Rule::Needs("partitions", Requirement::AnyPrivilege, ReadConsistency::Local);
+const PROOF: Rule = Rule::Needs("proof", Requirement::Privilege(Power::Proofs), ReadConsistency::Local);
+const MONITOR: Rule = Rule::Needs("monitor", Requirement::Privilege(Power::Monitor), ReadConsistency::Local);
+const STATS: Rule = Rule::Needs("monitor", Requirement::Stats, ReadConsistency::Local);
+const OPERATOR: Rule = Rule::Needs("operator", Requirement::Privilege(Power::Operator), ReadConsistency::Linearizable);
+/// Repair commands use the local policy, because the cluster may have no quorum.
+const REPAIR: Rule = Rule::Needs("operator", Requirement::Privilege(Power::Operator), ReadConsistency::Local);
+const BACKUP: Rule = Rule::Needs("backup", Requirement::Privilege(Power::Backup), ReadConsistency::Linearizable);
+/// Only an admin may change users (SEC-10).
+const ADMIN: Rule = Rule::Needs("admin", Requirement::Privilege(Power::Admin), ReadConsistency::Linearizable);
+
+/// Defines a constant for each operation, and the lookup by gRPC method.
+macro_rules! operations {
+    ($($methods:pat => $name:ident = $operation:expr;)*) => {
+        $(pub(crate) const $name: Operation = $operation;)*
+
+        fn for_native_method(method: &str) -> Operation {
+            match method {
+                $($methods => $name,)*
+                _ => UNLISTED,
+            }
+        }
+    };
+}
+
+operations! {
+    "Kv/Put" => PUT = write(KEYS).measured("put").shed(BySlots);
+    "Kv/Get" => GET = read(KEYS).measured("get").shed(BySlots);
+    "Kv/Delete" => DELETE = write(KEYS).measured("delete").shed(BySlots);
+    "Kv/Txn" => TXN = write(KEYS).measured("txn").shed(BySlotsAndMemory);
+    "Kv/Range" | "Kv/Count" | "Kv/Versions" => RANGE = read(KEYS).measured("range").shed(BySlotsAndMemory);
+    "Kv/DeleteRange" => DELETE_RANGE = write(KEYS).measured("delete").shed(BySlots);
+    "Kv/Watch" => WATCH = watch(KEYS).measured("watch");
+    "Kv/Retention" => RETENTION = write(KEYS).measured("retention");
+
+    // Leases and locks are never shed here, because clients would lose their locks.
+    "Leases/Grant" => GRANT = write(KEYS).measured("grant");
+    "Leases/Renew" => RENEW = write(KEYS).measured("renew");
+    "Leases/Revoke" => REVOKE = write(KEYS).measured("revoke");
+    "Leases/Look" | "Leases/List" => READ_LEASES = read(KEYS).measured("leases");
+    "Locks/Lock" => LOCK = write(KEYS).measured("lock");
+    "Locks/Holders" => HOLDERS = read(KEYS).measured("range");
+
+    "Cluster/Status" | "Cluster/Bft" | "Trust/Status" => CLUSTER_STATUS = status(STATUS);
+    "Cluster/Overview" | "Cluster/History" | "Node/Status" => MONITORING = status(MONITOR);
+    "Vitals/Read" => NODE_STATISTICS = status(STATS);
+    "Cluster/Elections" => ELECTIONS = status(MONITOR).measured("elections");
+    "Cluster/Jobs" => JOBS = status(MONITOR).measured("jobs");
+    "Cluster/TransferLeadership" => TRANSFER_LEADERSHIP = cluster_change(OPERATOR).measured("transfer_leadership");
+    "Cluster/AddNode" => ADD_NODE = cluster_change(OPERATOR).measured("add_node");
+    "Cluster/RemoveNode" => REMOVE_NODE = cluster_change(OPERATOR).measured("remove_node");
+    "Cluster/DrainNode" => DRAIN_NODE = cluster_change(OPERATOR).measured("drain_node");
+    "Cluster/CancelJob" => CANCEL_JOB = cluster_change(OPERATOR).measured("cancel_job");
+    "Cluster/Finalize" => FINALIZE = cluster_change(OPERATOR).measured("finalize");
+    "Cluster/InstallLicence" => INSTALL_LICENCE = cluster_change(OPERATOR).measured("install_licence");
+    "Cluster/SetGuard" => SET_GUARD = cluster_change(OPERATOR).measured("set_guard");
+
+    "Partitioning/List" => LIST_PARTITIONS = status(PARTITIONS);
+    "Partitioning/Split" => SPLIT_PARTITION = cluster_change(OPERATOR).measured("split_partition");
+    "Partitioning/Move" => MOVE_PARTITION = cluster_change(REPAIR).measured("move_partition");
+
+    "Trust/Attest" => ATTEST = status(KEYS).measured("get");
+    "Trust/Checkpoint" | "Trust/Receipt" | "Trust/Proof" | "Trust/Consistency" | "Trust/Tile" => PROVE = status(PROOF);
+    "Trust/Seal" => SEAL = cluster_change(OPERATOR);
+    "Trust/Rebuild" | "Trust/Release" => REPAIR_REPLICA = cluster_change(REPAIR);
+
+    "Backups/Begin" => BEGIN_BACKUP = write(BACKUP).measured("backup");
+    "Backups/Read" => READ_BACKUP = read(BACKUP).measured("backup");
+    "Backups/Restore" | "Backups/AbandonRestore" => RESTORE = write(BACKUP).measured("restore");
+
+    "Auth/Get" | "Auth/Acts" => READ_USERS = status(ADMIN);
+    "Auth/Change" => CHANGE_USERS = write(ADMIN);
+    "Auth/WhoAmI" => WHO_AM_I = status(Rule::Open);
+}
+
+/// Only REST distinguishes reading the retention from changing it.
+pub(crate) const READ_RETENTION: Operation = Operation { response: ResponseKind::Read, ..RETENTION };
+pub(crate) const HEALTH: Operation = status(Rule::Health);
+/// The manual and the descriptions of the API.
+pub(crate) const DOCUMENTATION: Operation = status(Rule::Open);
+/// Any call of the etcd API. Its service authorizes it, and it queues under overload because etcd clients do not retry.
+pub(crate) const ETCD_CALL: Operation = status(Rule::Open);
+pub(crate) const UNLISTED: Operation = status(Rule::Unlisted);
+
+/// Returns the operation of a gRPC request.
+pub(crate) fn for_grpc(path: &str) -> Operation {
+    if let Some(method) = path.strip_prefix(GRPC_PATHS) {
+        return for_native_method(method);
+    }
+    match path.get(1..).and_then(|path| path.split_once('/')).unwrap_or_default().0 {
+        "grpc.health.v1.Health" => HEALTH,
+        "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection" => DOCUMENTATION,
+        _ => UNLISTED,
+    }
+}
+
+/// When an operation is rejected before it is decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Shedding {
+    Never,
+    /// While all slots are in use.
+    BySlots,
+    /// Also while the largest possible response would not fit. This is for responses that grow with the matching data.
+    BySlotsAndMemory,
+}
+
+/// Everything that the pipeline needs to know about a kind of request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Operation {
+    pub(crate) rule: Rule,
+    /// How the response is charged to the memory budgets.
+    pub(crate) response: ResponseKind,
+    pub(crate) shedding: Shedding,
+    /// Whether BFT mode accepts the operation only from the node's own machine (BFT-20).
+    pub(super) changes_cluster: bool,
+    label: Option<&'static str>,
+}
+
+const fn status(rule: Rule) -> Operation {
+    Operation { rule, response: ResponseKind::Status, shedding: Shedding::Never, changes_cluster: false, label: None }
+}
+
+const fn read(rule: Rule) -> Operation {
+    Operation { response: ResponseKind::Read, ..status(rule) }
+}
+
+const fn write(rule: Rule) -> Operation {
+    Operation { response: ResponseKind::Written, ..status(rule) }
+}
+
+const fn watch(rule: Rule) -> Operation {
+    Operation { response: ResponseKind::Watch, ..status(rule) }
+}
+
+const fn cluster_change(rule: Rule) -> Operation {
+    Operation { changes_cluster: true, ..write(rule) }
+}
+
+impl Operation {
+    const fn measured(self, label: &'static str) -> Operation {
+        Operation { label: Some(label), ..self }
+    }
+
+    const fn shed(self, shedding: Shedding) -> Operation {
+        assert!(self.label.is_some(), "rejections are counted under the label");
+        Operation { shedding, ..self }
+    }
+
+    /// Returns the `operation` label in the request metrics.
+    pub(crate) fn label(&self) -> &'static str {
+        self.label.expect("only operations with a label are measured")
+    }
+
+    /// Returns an operation with the same access rules whose response has no data.
+    pub(crate) fn without_data(self) -> Operation {
+        Operation { response: ResponseKind::Status, shedding: Shedding::Never, ..self }
+    }
+
+    /// Returns the same operation without its need for a permission.
+    pub(crate) fn without_credentials(self) -> Operation {
+        if self.rule == Rule::Health { self } else { Operation { rule: Rule::Open, ..self } }
+    }
+}

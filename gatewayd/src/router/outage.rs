@@ -81,7 +81,8 @@ impl Router {
     pub(crate) fn lacks_data_of(&self, group: GroupId) -> bool {
         self.lacks_data()
             && self.view().is_none_or(|view| {
-                let partition = view.partitions().iter().find(|it| it.id == group).and_then(|it| it.partition.as_ref());
+                let is_independent = !group.is_etcd() || view.partitions().len() > 1;
+                let partition = view.group(group).filter(|_| is_independent).and_then(|it| it.partition.as_ref());
                 view.is_missing_data || partition.is_none_or(|partition| partition.is_quarantined)
             })
     }

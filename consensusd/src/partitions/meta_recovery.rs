@@ -3,8 +3,8 @@
 use crate::members::{Metadata, NodeState, Observations, PartitionRecord, Role, plan};
 use crate::messages::partition_report::UnrecordedSplit;
 use crate::messages::raft::next_era;
-use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::partition::PartitionState;
+use mareedb_ipc::wire::{GroupId, NodeId};
 use mareedb_planted::planted;
 
 /// The number of group and replica ids that the lost changes may have used.
@@ -27,10 +27,11 @@ pub fn remove_lost(metadata: &Metadata, observed: &Observations) -> Option<(Meta
     (!names.is_empty()).then_some((next, names))
 }
 
-/// Returns a partition's last split if the metadata has no record of it.
+/// Returns the split at a partition's end if the metadata has no record of it.
 pub fn unrecorded_split(metadata: &Metadata, state: &PartitionState) -> Option<UnrecordedSplit> {
-    let (child, None) = state.last_split? else { return None };
-    (!metadata.partitions.contains_key(&child)).then(|| UnrecordedSplit {
+    // A range's epoch is the id of the partition that was split off at its end.
+    let child = GroupId(state.range.epoch.try_into().ok()?);
+    (!state.range.end.is_empty() && !metadata.partitions.contains_key(&child)).then(|| UnrecordedSplit {
         parent: state.group,
         child,
         at: state.range.end.clone(),
@@ -45,7 +46,7 @@ pub fn record_split(metadata: &mut Metadata, node: NodeId, split: &UnrecordedSpl
         return;
     }
     let record = PartitionRecord {
-        parent: Some(split.parent),
+        parent: split.is_cloneable.then_some(split.parent),
         is_pending: split.is_cloneable,
         ..PartitionRecord::new(split.child, split.at.clone(), [(node, Role::Voter)].into_iter())
     };

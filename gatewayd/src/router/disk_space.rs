@@ -155,7 +155,7 @@ impl Router {
     /// Returns the limit for the history of each of `leases` etcd leases that end together, if there is one (ETCD-16).
     /// Below format level 5, each entry deletes only as many keys as fit in memory.
     pub(crate) fn lease_history_bytes_max(&self, leases: usize) -> Option<u64> {
-        let share = ALWAYS_ALLOWED_BYTES.max(self.disk_space.history_bytes_max()? / leases as u64);
+        let share = self.disk_space.history_bytes_max()? / leases as u64;
         (self.view()?.level >= SCALE_LEVEL).then_some(share)
     }
 

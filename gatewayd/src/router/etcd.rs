@@ -95,7 +95,7 @@ impl Router {
             }
         };
         let read = |node, until| self.read_etcd_replica(trace, node, query, min_index, until);
-        let is_local = !self.lacks_data() && self.has_local_replica(ETCD_GROUP);
+        let is_local = !self.lacks_data_of(ETCD_GROUP) && self.has_local_replica(ETCD_GROUP);
         let leader = match self.leader_of(ETCD_GROUP) {
             Ok(Leader::Remote(leader, _)) => leader,
             Err(error) if !is_local => return Err(error),

@@ -19,12 +19,13 @@ use tokio::time::Instant;
 type Ranges = Vec<(Bytes, Bytes)>;
 
 /// The state of the keys of leases that have ended.
-#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeasedKeys {
     /// This request has deleted them.
     Deleted,
-    /// Another request or the leaders of the adopters may still be deleting them.
-    MayRemain,
+    /// Another request or the leaders of the partitions may still be deleting them in these ranges.
+    MayRemain(Ranges),
+    /// The first partition no longer knows where they are.
+    Unknown,
 }
 
 impl Router {
@@ -97,16 +98,16 @@ impl Router {
 
     /// Completes the end of a lease if that has begun. Call this before telling a client that the lease is gone.
     pub(crate) async fn await_end_of_lease(&self, id: u64, deadline: Instant) -> Result<LeasedKeys, ApiError> {
-        planted!(ClosedLeaseReported => return Ok(LeasedKeys::MayRemain));
+        planted!(ClosedLeaseReported => return Ok(LeasedKeys::Unknown));
         // This node may not know of a split yet, so the number of partitions is no reason to skip the query.
         let has_level = self.view().is_some_and(|view| view.may_have_level(TICKET_LEVEL));
         if !has_level || self.is_bft() {
-            return Ok(LeasedKeys::MayRemain);
+            return Ok(LeasedKeys::Unknown);
         }
         let query = LocalQueryKind::SharedLease { id };
         let leases = self.shared_leases(query, ReadConsistency::Linearizable, deadline).await?;
         let Some(ending) = leases.first().and_then(|lease| lease.ending.as_ref()) else {
-            return Ok(LeasedKeys::MayRemain);
+            return Ok(LeasedKeys::Unknown);
         };
         self.end_leases(&leases, ending, deadline).await.map_err(|error| {
             let error = as_read_error(error);
@@ -143,22 +144,26 @@ impl Router {
         let first = [(Bytes::new(), Bytes::from_static(&[0]))];
         // LEASE-9: if another node has ended a lease, only that node knows the revision, and it tells the adopters.
         let ended = self.for_each_partition(&first, deadline, end_first).await?;
-        let Some((ids, ended_at)) = ended.first().filter(|(ids, _)| !ids.is_empty()) else {
-            return Ok(LeasedKeys::MayRemain);
+        let may_remain = LeasedKeys::MayRemain([&first, ranges.ranges()].concat());
+        let Some((ids, ended_at, is_complete)) = ended.first().filter(|(ids, ..)| !ids.is_empty()) else {
+            return Ok(may_remain);
         };
         let end = |partition: PartitionRef| async move {
             self.remove_keys(&partition, adopted_by(&partition, ids)?, ending, Some(*ended_at), deadline).await
         };
         // The leases have ended. If this fails, the leaders of the adopters remove the keys.
         let removed = self.for_each_partition(ranges.ranges(), deadline, end).await;
-        Ok(if removed.is_ok() { LeasedKeys::Deleted } else { LeasedKeys::MayRemain })
+        let are_complete = removed.is_ok_and(|all| all.iter().all(|(.., is_complete)| *is_complete));
+        Ok(if *is_complete && are_complete { LeasedKeys::Deleted } else { may_remain })
     }
 
-    /// Completes the end of a revoked lease, and waits until no available partition has one of its keys.
+    /// Completes the end of a revoked lease, and waits until its keys are gone.
     pub(crate) async fn complete_revocation(&self, lease: u64, deadline: Instant) -> Result<(), ApiError> {
-        if self.await_end_of_lease(lease, deadline).await? == LeasedKeys::Deleted {
-            return Ok(());
-        }
+        let (ranges, are_adopters) = match self.await_end_of_lease(lease, deadline).await? {
+            LeasedKeys::Deleted => return Ok(()),
+            LeasedKeys::MayRemain(ranges) => (ranges, true),
+            LeasedKeys::Unknown => (vec![Default::default()], false),
+        };
         let await_deletion = |partition: PartitionRef| async move {
             loop {
                 let query = LocalQueryKind::LeaseKeys { lease, limit: 1 };
@@ -172,15 +177,19 @@ impl Router {
                 }
             }
         };
-        // The first partition has forgotten the adopters. PART-9: it may not be one of them that is unavailable.
+        if are_adopters {
+            return self.for_each_partition(&ranges, deadline, await_deletion).await.map(drop);
+        }
+        // PART-9: all adopters have just closed the lease, so an unavailable partition is hardly one of them.
         let if_available = |partition: PartitionRef| async move {
             let range = partition.range.clone();
             self.unless_outage(&range.start, &range.end, await_deletion(partition)).await.unwrap_or(Ok(()))
         };
-        self.for_each_partition(&[Default::default()], deadline, if_available).await.map(drop)
+        self.for_each_partition(&ranges, deadline, if_available).await.map(drop)
     }
 
-    /// Removes the keys of closed leases in one partition. Returns the leases that this call ended, and its revision.
+    /// Removes the keys of closed leases in one partition. Returns the leases that this call ended, its revision, and
+    /// whether all their keys are gone.
     async fn remove_keys(
         &self,
         partition: &PartitionRef,
@@ -188,7 +197,7 @@ impl Router {
         ending: &Ending,
         ended_at: Option<Revision>,
         deadline: Instant,
-    ) -> Result<(Vec<u64>, Revision), ApiError> {
+    ) -> Result<(Vec<u64>, Revision, bool), ApiError> {
         let by = if let Ending::RevokedBy(user) = ending { user } else { "" };
         let step = LeaseStep::End { leases, has_expired: *ending == Ending::Expired, ended_at };
         let mut result = self.lease_step(by, partition, step, deadline).await?;
@@ -196,11 +205,10 @@ impl Router {
             return Err(unexpected_response());
         };
         // If this loop fails, the partition's leader removes the remaining keys.
-        while more {
-            let next = self.write_in(partition, "expire", Op::ExpireDue, deadline).await;
-            more = matches!(next, Ok(Some(OpResult::Expire { more: true })));
+        while more && let Ok(next) = self.write_in(partition, "expire", Op::ExpireDue, deadline).await {
+            more = matches!(next, Some(OpResult::Expire { more: true }));
         }
-        Ok((leases, result.revision))
+        Ok((leases, result.revision, !more))
     }
 }
 

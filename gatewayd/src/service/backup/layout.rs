@@ -186,7 +186,9 @@ impl BackupService {
             return Ok(0);
         }
         // This comes first, so that a retry of an interrupted request completes it.
-        for pinned in list(&self.router)?.partitions.iter().filter(|it| it.replicas_pinned) {
+        // The pin of an only partition may be the operator's.
+        let partitions = list(&self.router)?.partitions;
+        for pinned in partitions.iter().filter(|it| it.replicas_pinned && partitions.len() > 1) {
             let action = PartitionAction::Unpin { group: self.router.partition_of(&pinned.start).group };
             let is_done = |it: &PartitionStatus| it.id == pinned.id && !it.replicas_pinned;
             change(&self.cluster, Caller::internal(), action, remaining_ms(deadline), is_done).await?;

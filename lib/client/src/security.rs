@@ -186,7 +186,9 @@ async fn handshake(
     stream: TcpStream,
 ) -> io::Result<TlsStream<TcpStream>> {
     let (connector, started) = (TlsConnector::from(config.clone()), Instant::now());
-    let mut stream = connector.with_alpn(vec![protocol.to_vec()]).connect(name, stream).await?;
+    let hint = matches!(name, ServerName::IpAddress(_)).then_some(mareedb_tls::VERIFIES_ADDRESS);
+    let protocols = [protocol].into_iter().chain(hint).map(<[u8]>::to_vec).collect();
+    let mut stream = connector.with_alpn(protocols).connect(name, stream).await?;
     let (tcp, tls) = stream.get_ref();
     if config.client_auth_cert_resolver.has_certs() && tls.protocol_version() == Some(ProtocolVersion::TLSv1_3) {
         let _ = timeout(started.elapsed() * 2 + CLIENT_AUTH_WAIT, tcp.peek(&mut [0])).await;

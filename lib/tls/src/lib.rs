@@ -17,7 +17,7 @@ pub use chain::Validity;
 #[allow(deprecated, reason = "they are part of release 0.2.0")]
 pub use deprecated::{Bundle, Unfit, failure, is_plain, shown_by};
 pub use identity::{Certificate, Identity, Kind};
-pub use node::{Expiring, GRACE_S, NodeTls, PEER_PROTOCOL};
+pub use node::{Expiring, GRACE_S, NodeTls, PEER_PROTOCOL, VERIFIES_ADDRESS};
 pub use pem_file::{FILE_BYTES_MAX, PemError, PemFile};
 pub use rustls;
 

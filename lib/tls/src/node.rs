@@ -19,6 +19,8 @@ use webpki::KeyUsage;
 
 /// The ALPN protocol of peer connections, on which both sides present their node certificates.
 pub const PEER_PROTOCOL: &[u8] = b"mareedb-peer";
+/// An ALPN name that is never selected. A client offers it to say that it verifies the IP address that it connects to.
+pub const VERIFIES_ADDRESS: &[u8] = b"mareedb-ip";
 /// Grace period, in seconds, during which nodes still accept each other's expired certificates.
 pub const GRACE_S: u64 = 30 * 86_400;
 
@@ -152,12 +154,16 @@ impl NodeTls {
     /// Returns the configuration for the client that sent `hello`. It presents the public certificate, unless only the
     /// node's own is valid for the name that the client requested.
     ///
-    /// A client that connects to an IP address sends no name, so `addresses` lists those that it may have used.
+    /// A client that offers [`VERIFIES_ADDRESS`] sends no name, so `addresses` lists those that it may have used.
     pub fn for_client(&self, hello: &ClientHello<'_>, addresses: &[IpAddr]) -> Arc<ServerConfig> {
         let public = self.public_configs.as_ref().filter(|public| {
             let names = match hello.server_name() {
                 Some(name) => Vec::from_iter(ServerName::try_from(name).ok()),
-                None => addresses.iter().map(|address| ServerName::from(address.to_canonical())).collect(),
+                None if hello.alpn().is_some_and(|mut all| all.any(|it| it == VERIFIES_ADDRESS)) => {
+                    addresses.iter().map(|address| ServerName::from(address.to_canonical())).collect()
+                }
+                // Proxies often send no name, although they verify the public one.
+                None => Vec::new(),
             };
             public.covers(&names) || !self.own_configs.covers(&names)
         });

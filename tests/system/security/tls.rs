@@ -80,21 +80,9 @@ async fn plaintext_cluster_migrates_to_tls_and_rotates_its_ca_under_load() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn curl_and_openssl_connect_and_plaintext_clients_get_a_remedy() {
     let testbed = test_cluster(1, "");
-    let (ca, public) = (require_tls(&testbed), authority(&testbed, "public"));
-    public.run(&["issue", "web=db.example"]).unwrap();
-    let setting = format!("public_file = '{}'", public.file("web").display());
-    testbed.cluster.nodes[0].add_setting("tls", &setting).unwrap();
-    let testbed = healthy(testbed).await;
+    let ca = require_tls(&testbed);
+    let mut testbed = healthy(testbed).await;
     let (node, file) = (&testbed.cluster.nodes[0], ca.file("ca"));
-    // Only the clients that request a name get the public certificate. None needs a second hello.
-    for (name, groups) in [("db.example", "X25519:P-384"), ("localhost", "P-256:P-384"), ("unknown", "P-384:X25519")] {
-        let line = format!(
-            "s_client -msg -verify_return_error -servername {name} -groups {groups} -connect {} -CAfile",
-            node.grpc()
-        );
-        let (code, output) = run(Command::new("openssl").args(line.split(' ')).arg(public.file("ca")), "");
-        assert_eq!((code, output.matches("ClientHello").count()), (0, 1), "{output}");
-    }
     let curl = |line: String| {
         run(Command::new("curl").args(["-sS", "--noproxy", "*", "--cacert"]).arg(&file).args(line.split(' ')), "")
     };
@@ -135,6 +123,22 @@ async fn curl_and_openssl_connect_and_plaintext_clients_get_a_remedy() {
         command(node, "get k --cert").arg(other.file("anna")).arg("--ca").arg(&file),
         "7001: TLS: the peer does not trust the CA of the certificate that it was shown. The node rejected your client",
     );
+
+    let public = authority(&testbed, "public");
+    public.run(&["issue", "web=db.example"]).unwrap();
+    let node = &mut testbed.cluster.nodes[0];
+    node.add_setting("tls", &format!("public_file = '{}'", public.file("web").display())).unwrap();
+    crate::support::stop(node);
+    node.start().unwrap();
+    let get = async || Some(run(command(node, "get k --ca").arg(&file), "")).filter(|(code, _)| *code == 0);
+    crate::support::poll_until(async || get().await.ok_or("the CLI does not get the node's own certificate".into()))
+        .await;
+    // Other clients get the public certificate, and none needs a second hello.
+    for options in ["-servername db.example -groups X25519:P-384", "-noservername -groups P-256:P-384"] {
+        let line = format!("s_client -msg -verify_return_error {options} -connect {} -CAfile", node.grpc());
+        let (code, output) = run(Command::new("openssl").args(line.split(' ')).arg(public.file("ca")), "");
+        assert_eq!((code, output.matches("ClientHello").count()), (0, 1), "{output}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,7 +2,7 @@
 
 use super::errors::local_query_error;
 use super::trace::Trace;
-use super::{AttemptError, Leader, Router, unexpected_response};
+use super::{AttemptError, Leader, RETRY_DELAY, Router, unexpected_response};
 use crate::telemetry::metrics::Hop;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
@@ -95,7 +95,7 @@ impl Router {
             }
         };
         let read = |node, until| self.read_etcd_replica(trace, node, query, min_index, until);
-        let is_local = !self.lacks_data_of(ETCD_GROUP) && self.has_local_replica(ETCD_GROUP);
+        let is_local = self.has_etcd_replica();
         let leader = match self.leader_of(ETCD_GROUP) {
             Ok(Leader::Remote(leader, _)) => leader,
             Err(error) if !is_local => return Err(error),
@@ -124,13 +124,36 @@ impl Router {
     /// the leader.
     async fn until_replica_lags(&self, min_index: u64) {
         sleep(APPLY_WAIT).await;
+        while self.etcd_replica_applies(min_index, APPLY_WAIT).await {
+            sleep(READ_TIMEOUT).await;
+        }
+    }
+
+    /// Returns a read index from after this call, once the local replica has applied it. It waits without a limit, even
+    /// for the node to get a replica.
+    pub(crate) async fn await_etcd_replica(&self) -> u64 {
+        let mut view = self.calls.watch_view();
+        loop {
+            while !(self.leader_of(ETCD_GROUP).is_ok() && self.has_etcd_replica()) && view.changed().await.is_ok() {}
+            if let Ok(index) = self.fetch_read_index(ETCD_GROUP).await
+                && self.etcd_replica_applies(index, READ_TIMEOUT).await
+            {
+                return index;
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    fn has_etcd_replica(&self) -> bool {
+        !self.lacks_data_of(ETCD_GROUP) && self.has_local_replica(ETCD_GROUP)
+    }
+
+    /// Returns whether the local replica serves a trivial read at `min_index`, which it has `wait` to apply.
+    async fn etcd_replica_applies(&self, min_index: u64, wait: Duration) -> bool {
         let span = Span::new(Bytes::new(), Bytes::new());
         let page = PageQuery { span, revision: None, limit: 0, keys_only: true, counts: false };
         let probe = LocalQuery { group: ETCD_GROUP, epoch: 0, min_index, kind: LocalQueryKind::EtcdPage(page) };
-        let read = || self.try_node(None, probe.clone(), false, Instant::now() + APPLY_WAIT);
-        while let Ok(Ok(Ok(_))) = timeout(READ_TIMEOUT, read()).await {
-            sleep(READ_TIMEOUT).await;
-        }
+        matches!(timeout(READ_TIMEOUT, self.try_node(None, probe, false, Instant::now() + wait)).await, Ok(Ok(Ok(_))))
     }
 
     async fn read_etcd_replica(

@@ -59,5 +59,6 @@ impl Services {
         tokio::spawn(self.watches.clone().wake_on_policy_change());
         tokio::spawn(self.backups.clone().track_restores());
         tokio::spawn(self.etcd.clone().track_leader());
+        tokio::spawn(self.etcd.clone().cover_events());
     }
 }

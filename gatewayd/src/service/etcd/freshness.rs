@@ -4,6 +4,9 @@
 //! returns to an older state. Serializable reads therefore require a log index that covers the reported revisions.
 //! The highest of them is also on gatewayd's status page, which outlives the process, and storaged saves it from there
 //! for the next start of the node.
+//!
+//! No revision shows whether the replica has a compaction or the last responses of a previous process. Only the leader
+//! can confirm that, so it is asked immediately: by the time of the next read, the quorum may be gone.
 
 use super::{EtcdError, EtcdService};
 use crate::router::ReadFrom;
@@ -13,8 +16,9 @@ use mareedb_ipc::wire::stable::etcd::{PageQuery, Span};
 use mareedb_ipc::{Gauge, StatusPageReader, StatusPageWriter};
 use mareedb_planted::planted;
 use parking_lot::Mutex;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// The interval at which a read that waits for the leader checks that there still is one.
@@ -23,6 +27,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// What this node has told its clients.
 pub(super) struct Reported {
     state: Mutex<State>,
+    event_added: Notify,
     status_page: OnceLock<StatusPageWriter>,
     storage_page: OnceLock<StatusPageReader>,
 }
@@ -42,7 +47,7 @@ struct State {
 impl Reported {
     pub(super) fn new() -> Reported {
         let state = Mutex::new(State { events: 1, ..State::default() });
-        Reported { state, status_page: OnceLock::new(), storage_page: OnceLock::new() }
+        Reported { state, event_added: Notify::new(), status_page: OnceLock::new(), storage_page: OnceLock::new() }
     }
 
     pub(super) fn revision(&self) -> Revision {
@@ -61,6 +66,7 @@ impl Reported {
 
     pub(super) fn add_compaction(&self) {
         self.state.lock().events += 1;
+        self.event_added.notify_one();
     }
 
     /// Returns the highest revision that the node reported before it started. It is valid once storaged has responded.
@@ -83,6 +89,16 @@ impl EtcdService {
         self.reported.storage_page.get_or_init(|| storage_page);
         self.reported.add(Revision(status_page.reader().get(Gauge::EtcdRevision)));
         self.reported.status_page.get_or_init(|| status_page);
+    }
+
+    /// Covers each event as soon as the local replica has it. Runs until the process exits.
+    pub(crate) async fn cover_events(self: Arc<Self>) {
+        loop {
+            let events = self.reported.state.lock().events;
+            let index = self.router.await_etcd_replica().await;
+            self.reported.cover(index, Revision(0), events);
+            self.reported.event_added.notified().await;
+        }
     }
 
     /// Returns the state that a serializable read must reflect. It needs a leader only if the local replica lacks a
@@ -129,27 +145,38 @@ mod tests {
     use super::*;
     use crate::daemons::tests::later;
     use crate::router::tests::{TestNode, view};
+    use futures::FutureExt;
     use mareedb_config::Config;
     use mareedb_ipc::wire::ETCD_GROUP;
     use mareedb_ipc::wire::gateway::FromConsensus;
     use mareedb_ipc::wire::stable::etcd::Page;
-    use mareedb_ipc::wire::stable::local_query::LocalQueryResponse;
+    use mareedb_ipc::wire::stable::forwarded::ReadError;
+    use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryResponse};
     use mareedb_ipc::wire::view::GroupView;
     use mareedb_planted::{Fault, plant};
+    use std::pin::pin;
+    use tokio::time::timeout_at;
 
-    /// Returns the index for a read after `prepare`. The replica has revision 5 at index 0, and the leader 9 at index 1.
-    async fn index_after(is_restarted: bool, prepare: impl Fn(&EtcdService)) -> ReadFrom {
+    fn etcd_leader() -> TestNode {
         let (mut node, mut view) = (TestNode::new(Config::default()), view(1, 1));
         view.groups.push(GroupView { id: ETCD_GROUP, ..view.groups[1].clone() });
         node.consensus_sends(&FromConsensus::View(Box::new(view)));
+        node
+    }
+
+    /// Responds with revision 5 at index 0, and with revision 9 at index 1, which is the leader's read index.
+    fn page(query: &LocalQuery) -> LocalQueryResponse {
+        let (newest, applied_index) = (Revision(5 + 4 * query.min_index), query.min_index);
+        LocalQueryResponse::EtcdPage(Page { items: Vec::new(), count: 0, next: None, newest, applied_index })
+    }
+
+    /// Returns the index for a read after `prepare`.
+    async fn index_after(is_restarted: bool, prepare: impl Fn(&EtcdService)) -> ReadFrom {
+        let mut node = etcd_leader();
         let etcd = node.services.etcd.clone();
         etcd.reported.cover(0, Revision(0), (!is_restarted).into());
         prepare(&etcd);
-        let from = node.serve_queries(etcd.serializable_from(later()), |_, query| {
-            let (newest, applied_index) = (Revision(5 + 4 * query.min_index), query.min_index);
-            Ok(LocalQueryResponse::EtcdPage(Page { items: Vec::new(), count: 0, next: None, newest, applied_index }))
-        });
-        from.await.unwrap()
+        node.serve_queries(etcd.serializable_from(later()), |_, query| Ok(page(query))).await.unwrap()
     }
 
     #[tokio::test]
@@ -161,6 +188,31 @@ mod tests {
         assert_eq!(index_after(true, |_| {}).await, leader);
         plant(Some(Fault::ResponsesForgotten));
         assert_eq!(index_after(false, |etcd| _ = etcd.header(Revision(6))).await, local);
+    }
+
+    #[tokio::test]
+    async fn a_start_and_a_compaction_are_covered_before_a_read_needs_the_leader() {
+        let mut node = etcd_leader();
+        let etcd = node.services.etcd.clone();
+        let mut task = pin!(etcd.clone().cover_events());
+        for events in [1, 2] {
+            let covered = async {
+                while etcd.reported.state.lock().covered_events < events {
+                    assert!(futures::poll!(task.as_mut()).is_pending());
+                    tokio::task::yield_now().await;
+                }
+            };
+            // An index that the replica has not applied would block reads if the leader were lost.
+            let mut queries = 0;
+            let covered = node.serve_queries(timeout_at(later(), covered), |_, query| {
+                queries += 1;
+                if queries == 1 { Err(ReadError::NotApplied.into()) } else { Ok(page(query)) }
+            });
+            covered.await.expect("the event should be covered without a read");
+            assert!(queries > 1);
+            assert_eq!(etcd.serializable_from(later()).now_or_never().unwrap().unwrap(), ReadFrom::Index(1));
+            etcd.reported.add_compaction();
+        }
     }
 
     #[tokio::test]

@@ -386,8 +386,8 @@ pub struct Tls {
     /// effect within two seconds. Since 0.2.
     pub file: String,
     /// PEM file with a separate key and certificate to present to clients, for example one issued by a CA that browsers
-    /// trust. A client still gets the certificate in `file` if only that one is valid for the name or address that it
-    /// uses. Since 0.2.
+    /// trust. A client still gets the certificate in `file` if only that one is valid for the name that it requests, or
+    /// for the IP address that the CLI or the Rust client uses. Since 0.2.
     pub public_file: Option<String>,
 }
 

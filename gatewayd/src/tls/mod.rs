@@ -57,8 +57,6 @@ pub(crate) struct Secured {
 struct State {
     mode: TlsMode,
     cluster: String,
-    /// The node's advertised address, which differs from that of its sockets behind NAT.
-    advertised: Option<IpAddr>,
     files: Certificates,
     /// The active configuration, or `None` if TLS is off.
     node: Option<Arc<NodeTls>>,
@@ -108,11 +106,10 @@ impl Default for Tls {
 }
 
 impl Tls {
-    /// Sets the TLS mode, the cluster name and the advertised address.
+    /// Sets the TLS mode and the cluster name.
     pub(crate) fn configure(&self, config: &Config) {
         self.state.send_modify(|state| {
             state.mode = config.tls.mode;
-            state.advertised = config.server.advertise_addr.as_ref().and_then(|address| address.parse().ok());
             state.cluster.clone_from(&config.cluster.name);
         });
     }
@@ -227,9 +224,7 @@ impl Tls {
             self.check_connected(handshake.io.get_ref())?;
         }
         let node = self.node().ok_or(io::ErrorKind::Unsupported)?;
-        let local = handshake.io.get_ref().local_addr()?.ip();
-        let addresses = [local, self.state.borrow().advertised.unwrap_or(local)];
-        let config = if is_node { node.peers.clone() } else { node.for_client(&handshake.client_hello(), &addresses) };
+        let config = if is_node { node.peers.clone() } else { node.for_client(&handshake.client_hello()) };
         let stream = handshake.into_stream(config).await.inspect_err(|_| {
             self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
         })?;

@@ -186,8 +186,7 @@ async fn handshake(
     stream: TcpStream,
 ) -> io::Result<TlsStream<TcpStream>> {
     let (connector, started) = (TlsConnector::from(config.clone()), Instant::now());
-    let hint = matches!(name, ServerName::IpAddress(_)).then_some(mareedb_tls::VERIFIES_ADDRESS);
-    let protocols = [protocol].into_iter().chain(hint).map(<[u8]>::to_vec).collect();
+    let protocols = [protocol.to_vec()].into_iter().chain(mareedb_tls::address_hint(&name)).collect();
     let mut stream = connector.with_alpn(protocols).connect(name, stream).await?;
     let (tcp, tls) = stream.get_ref();
     if config.client_auth_cert_resolver.has_certs() && tls.protocol_version() == Some(ProtocolVersion::TLSv1_3) {

@@ -35,10 +35,10 @@ impl ClientConfigs {
         })
     }
 
-    /// Returns whether the certificate is valid for any of `names`.
-    pub(crate) fn covers(&self, names: &[ServerName<'_>]) -> bool {
+    /// Returns whether the certificate is valid for `name`.
+    pub(crate) fn covers(&self, name: &ServerName<'_>) -> bool {
         EndEntityCert::try_from(&self.certificate)
-            .is_ok_and(|parsed| names.iter().any(|name| parsed.verify_is_valid_for_subject_name(name).is_ok()))
+            .is_ok_and(|parsed| parsed.verify_is_valid_for_subject_name(name).is_ok())
     }
 
     /// Returns a configuration that selects the client's preferred group, for which the client has sent a key share.

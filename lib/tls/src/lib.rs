@@ -17,7 +17,7 @@ pub use chain::Validity;
 #[allow(deprecated, reason = "they are part of release 0.2.0")]
 pub use deprecated::{Bundle, Unfit, failure, is_plain, shown_by};
 pub use identity::{Certificate, Identity, Kind};
-pub use node::{Expiring, GRACE_S, NodeTls, PEER_PROTOCOL, VERIFIES_ADDRESS};
+pub use node::{Expiring, GRACE_S, NodeTls, PEER_PROTOCOL, address_hint};
 pub use pem_file::{FILE_BYTES_MAX, PemError, PemFile};
 pub use rustls;
 
@@ -58,12 +58,16 @@ pub fn client(authorities: &[CertificateDer<'static>], own: Option<&PemFile>) ->
 pub fn server_certificates(stream: &mut (impl Read + Write), host: &str) -> io::Result<Vec<CertificateDer<'static>>> {
     let recorder = Arc::new(verify::ChainRecorder::default());
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-    let config = builder
+    let mut config = builder
         .map_err(io::Error::other)?
         .dangerous()
         .with_custom_certificate_verifier(recorder.clone())
         .with_no_client_auth();
     let name = host.to_owned().try_into().map_err(io::Error::other)?;
+    if let Some(hint) = address_hint(&name) {
+        // A server rejects a list in which it knows no protocol.
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), hint];
+    }
     let result = ClientConnection::new(config.into(), name).map_err(io::Error::other)?.complete_io(stream);
     recorder.0.get().cloned().ok_or_else(|| result.err().unwrap_or(io::ErrorKind::UnexpectedEof.into()))
 }

@@ -12,15 +12,14 @@ use rustls::server::ClientHello;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, Error, ServerConfig};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use webpki::KeyUsage;
 
 /// The ALPN protocol of peer connections, on which both sides present their node certificates.
 pub const PEER_PROTOCOL: &[u8] = b"mareedb-peer";
-/// An ALPN name that is never selected. A client offers it to say that it verifies the IP address that it connects to.
-pub const VERIFIES_ADDRESS: &[u8] = b"mareedb-ip";
+/// The start of an [`address_hint`].
+const ADDRESS_PREFIX: &str = "mareedb-ip=";
 /// Grace period, in seconds, during which nodes still accept each other's expired certificates.
 pub const GRACE_S: u64 = 30 * 86_400;
 
@@ -55,6 +54,18 @@ pub struct NodeTls {
     verifier: Arc<NodeVerifier>,
     own_configs: ClientConfigs,
     public_configs: Option<ClientConfigs>,
+}
+
+/// Returns the ALPN name with which a client says that it verifies an IP address, because SNI cannot carry one. A node
+/// never selects this name.
+pub fn address_hint(name: &ServerName<'_>) -> Option<Vec<u8>> {
+    matches!(name, ServerName::IpAddress(_)).then(|| format!("{ADDRESS_PREFIX}{}", name.to_str()).into_bytes())
+}
+
+/// Returns the name or address that a client verifies. Proxies often send neither, although they verify the public name.
+fn requested_name<'a>(hello: &'a ClientHello<'_>) -> Option<ServerName<'a>> {
+    let hinted = || hello.alpn()?.find_map(|name| str::from_utf8(name).ok()?.strip_prefix(ADDRESS_PREFIX));
+    ServerName::try_from(hello.server_name().or_else(hinted)?).ok()
 }
 
 fn own_certificate_error(error: Error) -> PemError {
@@ -152,20 +163,10 @@ impl NodeTls {
     }
 
     /// Returns the configuration for the client that sent `hello`. It presents the public certificate, unless only the
-    /// node's own is valid for the name that the client requested.
-    ///
-    /// A client that offers [`VERIFIES_ADDRESS`] sends no name, so `addresses` lists those that it may have used.
-    pub fn for_client(&self, hello: &ClientHello<'_>, addresses: &[IpAddr]) -> Arc<ServerConfig> {
+    /// node's own is valid for the name or the [`address_hint`] that the client sent.
+    pub fn for_client(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
         let public = self.public_configs.as_ref().filter(|public| {
-            let names = match hello.server_name() {
-                Some(name) => Vec::from_iter(ServerName::try_from(name).ok()),
-                None if hello.alpn().is_some_and(|mut all| all.any(|it| it == VERIFIES_ADDRESS)) => {
-                    addresses.iter().map(|address| ServerName::from(address.to_canonical())).collect()
-                }
-                // Proxies often send no name, although they verify the public one.
-                None => Vec::new(),
-            };
-            public.covers(&names) || !self.own_configs.covers(&names)
+            requested_name(hello).is_none_or(|name| public.covers(&name) || !self.own_configs.covers(&name))
         });
         public.unwrap_or(&self.own_configs).select(hello)
     }

@@ -6,6 +6,7 @@ use crate::support::{block_on, healthy, plain_test_cluster_of, stop_and_verify, 
 use mareedb_testbed::tls::set_security;
 use std::fs;
 use std::path::Path;
+use tokio::net::{TcpListener, TcpStream};
 
 fn fingerprint(ca: &Authority, source: &str) -> String {
     let shown: serde_json::Value = serde_json::from_str(&ca.run(&["show", "-o", "json", source]).unwrap()).unwrap();
@@ -125,7 +126,7 @@ async fn curl_and_openssl_connect_and_plaintext_clients_get_a_remedy() {
     );
 
     let public = authority(&testbed, "public");
-    public.run(&["issue", "web=db.example"]).unwrap();
+    public.run(&["issue", "web=db.example,127.0.0.1"]).unwrap();
     let node = &mut testbed.cluster.nodes[0];
     node.add_setting("tls", &format!("public_file = '{}'", public.file("web").display())).unwrap();
     crate::support::stop(node);
@@ -133,6 +134,18 @@ async fn curl_and_openssl_connect_and_plaintext_clients_get_a_remedy() {
     let get = async || Some(run(command(node, "get k --ca").arg(&file), "")).filter(|(code, _)| *code == 0);
     crate::support::poll_until(async || get().await.ok_or("the CLI does not get the node's own certificate".into()))
         .await;
+    assert_eq!(fingerprint(&ca, &node.grpc()), fingerprint(&ca, &format!("{}.pem", node.name)));
+    // The address that counts is the one that the client verifies, which is that of the load balancer.
+    let balancer = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (line, target) = (format!("--endpoint https://{} get k --ca", balancer.local_addr().unwrap()), node.grpc());
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = balancer.accept().await {
+            let mut server = TcpStream::connect(&target).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    let (code, output) = run(command(node, &line).arg(public.file("ca")), "");
+    assert_eq!(code, 0, "{output}");
     // Other clients get the public certificate, and none needs a second hello.
     for options in ["-servername db.example -groups X25519:P-384", "-noservername -groups P-256:P-384"] {
         let line = format!("s_client -msg -verify_return_error {options} -connect {} -CAfile", node.grpc());

@@ -152,11 +152,10 @@ impl DiskSpace {
 }
 
 impl Router {
-    /// Returns the limit for the history of each of `leases` etcd leases that end together, if there is one (ETCD-16).
-    /// Below format level 5, each entry deletes only as many keys as fit in memory.
-    pub(crate) fn lease_history_bytes_max(&self, leases: usize) -> Option<u64> {
-        let share = self.disk_space.history_bytes_max()? / leases as u64;
-        (self.view()?.level >= SCALE_LEVEL).then_some(share)
+    /// Returns the limit for the history that the end of an etcd lease may write, if there is one (ETCD-16). Below
+    /// format level 5, each entry deletes only as many keys as fit in memory.
+    pub(crate) fn lease_history_bytes_max(&self) -> Option<u64> {
+        self.disk_space.history_bytes_max().filter(|_| self.view().is_some_and(|view| view.level >= SCALE_LEVEL))
     }
 
     /// The names of the online members that have too little free space for this kind of write.

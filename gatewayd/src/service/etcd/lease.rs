@@ -109,7 +109,7 @@ impl EtcdService {
     ) -> Result<pb::LeaseRevokeResponse, EtcdError> {
         let grant = self.allow_leases(caller, "etcd_revoke", Requirement::EtcdAnyWrite, deadline).await?;
         let (lease, restriction) = (request.id.cast_unsigned(), grant.etcd_restriction());
-        let revoke = match self.router.lease_history_bytes_max(1) {
+        let revoke = match self.router.lease_history_bytes_max() {
             Some(history_bytes_max) => EtcdRequest::RevokeWithin { lease, restriction, history_bytes_max },
             None => EtcdRequest::Revoke { lease, restriction },
         };

@@ -67,8 +67,12 @@ pub(crate) async fn expire_due(router: &Router, part: &PartitionRef) {
     }
     let (mut entries, entries_max) = (1, if part.group.is_etcd() { ETCD_ENTRIES_MAX } else { 1 });
     loop {
-        let op = match part.group.is_etcd().then(|| router.lease_history_bytes_max(entries)).flatten() {
-            Some(history_bytes_max) => Op::Etcd(Box::new(EtcdRequest::ExpireWithin { history_bytes_max })),
+        let op = match part.group.is_etcd().then(|| router.lease_history_bytes_max()).flatten() {
+            Some(history_bytes_max) => {
+                // ETCD-16: each lease may use the whole limit, so only one ends at a time.
+                entries = 1;
+                Op::Etcd(Box::new(EtcdRequest::ExpireWithin { history_bytes_max }))
+            }
             None => Op::ExpireDue,
         };
         let results = join_all((0..entries).map(|_| router.write_in(part, "expire", op.clone(), deadline()))).await;
@@ -141,5 +145,44 @@ async fn poll_expiries(router: &Router, is_etcd: bool, expired: &Notify) {
             next_poll = Instant::now() + EXPIRY_GAP;
         }
         sleep_until(next_poll).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::router::tests::{TestNode, split_view};
+    use mareedb_api::v1;
+    use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
+    use mareedb_ipc::wire::stable::command::{Command, Outcome, TxnResult};
+    use mareedb_ipc::wire::{Revision, decode};
+    use std::pin::pin;
+
+    #[tokio::test]
+    async fn etcd_16_on_a_scarce_disk_leases_end_one_at_a_time_and_each_gets_half_of_the_space() {
+        let (mut node, view) = (TestNode::new(Default::default()), split_view());
+        let (router, part) = (node.router.clone(), PartitionRef::of(view.group(ETCD_GROUP).unwrap()));
+        node.consensus_sends(&FromConsensus::View(Box::new(view)));
+        let mut stats = v1::VitalsResponse::default();
+        let disk = stats.status.get_or_insert_default().disk.get_or_insert_default();
+        (disk.free_bytes, disk.data_bytes) = (1 << 30, 1 << 30);
+        router.disk_space.report("node2", &stats, |_| true);
+
+        let mut expiry = pin!(expire_due(&router, &part));
+        let ToConsensus::ReadIndex { call, .. } = node.next_call(expiry.as_mut()).await else { panic!() };
+        node.consensus_sends(&FromConsensus::ReadIndex { call, result: Ok(1) });
+        let mut proposal = node.first_proposal(expiry.as_mut()).await;
+        for _ in 0..3 {
+            let command = decode(&proposal.1).unwrap();
+            let (Command::WriteBy { txn, .. } | Command::WriteAfter { txn, .. }) = command else {
+                panic!("{command:?}")
+            };
+            assert_eq!(txn.etcd(), Some(&EtcdRequest::ExpireWithin { history_bytes_max: 1 << 29 }));
+            assert!(node.has_no_call());
+            let results = vec![OpResult::Expire { more: true }];
+            let outcome = Outcome::Done(TxnResult { succeeded: true, revision: Revision(1), results });
+            node.respond_to_proposal(proposal.0, Ok(&outcome));
+            proposal = node.next_proposal(expiry.as_mut()).await;
+        }
     }
 }

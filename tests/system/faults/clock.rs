@@ -1,7 +1,9 @@
 //! Tests wall clock jumps on real nodes.
 
+use crate::cluster::healing::quarantine_all_nodes;
 use crate::support::{
-    TIMEOUT, TestCluster, healthy, is_degraded_by, leads_nothing, put_file, server_with_faults, test_cluster_of,
+    TIMEOUT, TestCluster, healthy, is_degraded_by, leads_nothing, poll_until, put_file, run_ok, server_with_faults,
+    test_cluster_of,
 };
 use bytes::Bytes;
 use http::Method;
@@ -86,6 +88,18 @@ async fn a_leader_whose_clock_is_known_to_be_ahead_uses_its_peers_time() {
         let hour = (DAY_MS / 24) << 18;
         assert!(revision < first + hour, "{round}: {first}, {revision}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs in ./test --long"]
+async fn a_quarantined_partition_does_not_keep_the_meta_group_on_a_clock_that_is_ahead() {
+    let testbed = healthy(test_cluster_of(server_with_faults(), 3, "")).await;
+    run_ok(&testbed.cluster.nodes[0], &["partition", "split", "p"]);
+    quarantine_all_nodes(&testbed).await;
+    let leader = poll_until(async || testbed.cluster.leader().await.ok_or("no leader".into())).await;
+    put_file(&testbed.cluster.nodes[leader], "clock", &DAY_MS.to_string());
+    poll_until(async || testbed.cluster.leader().await.filter(|now| *now != leader).ok_or("it still leads".into()))
+        .await;
 }
 
 /// ONCE-1, LIN-3: a leader whose clock jumps a day ahead transfers its leadership. Neither revisions nor expiry follow

@@ -35,6 +35,8 @@ pub(super) struct Leadership {
     /// When `leaders` last changed.
     unchanged_since: u64,
     transfer_retry: Timer,
+    /// A quarantine may last long and moves only some groups, so its attempts must not displace those for other reasons.
+    quarantine_retry: Timer,
 }
 
 /// Applies the [`LeaderPolicy`] over time: it restricts campaigns, and starts and retries transfers.
@@ -175,8 +177,9 @@ impl LeadershipHandler<'_> {
     /// Attempts a transfer every [`TRANSFER_RETRY_MS`], because there may be no candidate yet or the message may be
     /// lost.
     pub(super) fn transfer_if_leading(&mut self, cause: &str, reason: TransferReason, now: u64) {
-        if self.leadership.transfer_retry.is_due(now) && self.policy.groups.led().next().is_some() {
-            self.leadership.transfer_retry.start(now, TRANSFER_RETRY_MS);
+        let Leadership { transfer_retry, quarantine_retry, .. } = self.leadership;
+        let retry = if reason == TransferReason::Quarantined { quarantine_retry } else { transfer_retry };
+        if self.policy.groups.led().next().is_some() && retry.fires(now, TRANSFER_RETRY_MS) {
             self.try_transfer(cause, reason);
         }
     }

@@ -158,6 +158,14 @@ impl Router {
         self.disk_space.history_bytes_max().filter(|_| self.view().is_some_and(|view| view.level >= SCALE_LEVEL))
     }
 
+    /// Returns how many of `leases` etcd leases may end together, and the share of that limit for each.
+    pub(crate) fn share_lease_history(&self, leases: u64) -> (u64, Option<u64>) {
+        let Some(bytes) = self.lease_history_bytes_max() else { return (leases, None) };
+        // A lease that exceeds its share is postponed, so the shares must not become small.
+        let leases = leases.min(bytes / ALWAYS_ALLOWED_BYTES);
+        (leases, Some(bytes / leases))
+    }
+
     /// The names of the online members that have too little free space for this kind of write.
     pub(crate) fn low_disks(&self, kind: WriteKind) -> Vec<String> {
         let Some(view) = self.view() else {

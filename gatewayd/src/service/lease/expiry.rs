@@ -24,7 +24,7 @@ const LOG_TIME_INTERVAL: Duration = Duration::from_secs(2);
 /// The same interval for the etcd group, which treats a gap of 1.5 s between entries as an outage (ETCD-15).
 const ETCD_LOG_TIME_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of expiry entries in flight for the etcd group, in which each ends only one lease.
-const ETCD_ENTRIES_MAX: usize = 256;
+const ETCD_ENTRIES_MAX: u64 = 256;
 /// Minimum interval between expiry entries, unless more is due than one entry can expire.
 const EXPIRY_GAP: Duration = Duration::from_millis(25);
 /// In BFT mode, the extra delay of each node after the previous one, so that usually only one node proposes.
@@ -65,21 +65,18 @@ pub(crate) async fn expire_due(router: &Router, part: &PartitionRef) {
     if part.group.is_etcd() && router.await_read_index(part.group, deadline()).await.is_err() {
         return;
     }
-    let (mut entries, entries_max) = (1, if part.group.is_etcd() { ETCD_ENTRIES_MAX } else { 1 });
+    let mut wanted = 1;
     loop {
-        let op = match part.group.is_etcd().then(|| router.lease_history_bytes_max()).flatten() {
-            Some(history_bytes_max) => {
-                // ETCD-16: each lease may use the whole limit, so only one ends at a time.
-                entries = 1;
-                Op::Etcd(Box::new(EtcdRequest::ExpireWithin { history_bytes_max }))
-            }
+        let (entries, share) = if part.group.is_etcd() { router.share_lease_history(wanted) } else { (1, None) };
+        let op = match share {
+            Some(history_bytes_max) => Op::Etcd(Box::new(EtcdRequest::ExpireWithin { history_bytes_max })),
             None => Op::ExpireDue,
         };
         let results = join_all((0..entries).map(|_| router.write_in(part, "expire", op.clone(), deadline()))).await;
         if !results.iter().all(|result| matches!(result, Ok(Some(OpResult::Expire { more: true })))) {
             return;
         }
-        entries = entries_max.min(2 * entries);
+        wanted = ETCD_ENTRIES_MAX.min(2 * entries);
     }
 }
 
@@ -159,7 +156,7 @@ mod tests {
     use std::pin::pin;
 
     #[tokio::test]
-    async fn etcd_16_on_a_scarce_disk_leases_end_one_at_a_time_and_each_gets_half_of_the_space() {
+    async fn etcd_16_leases_that_end_together_share_half_of_the_free_space_in_large_parts() {
         let (mut node, view) = (TestNode::new(Default::default()), split_view());
         let (router, part) = (node.router.clone(), PartitionRef::of(view.group(ETCD_GROUP).unwrap()));
         node.consensus_sends(&FromConsensus::View(Box::new(view)));
@@ -171,18 +168,24 @@ mod tests {
         let mut expiry = pin!(expire_due(&router, &part));
         let ToConsensus::ReadIndex { call, .. } = node.next_call(expiry.as_mut()).await else { panic!() };
         node.consensus_sends(&FromConsensus::ReadIndex { call, result: Ok(1) });
-        let mut proposal = node.first_proposal(expiry.as_mut()).await;
-        for _ in 0..3 {
-            let command = decode(&proposal.1).unwrap();
-            let (Command::WriteBy { txn, .. } | Command::WriteAfter { txn, .. }) = command else {
-                panic!("{command:?}")
-            };
-            assert_eq!(txn.etcd(), Some(&EtcdRequest::ExpireWithin { history_bytes_max: 1 << 29 }));
+        let mut first = Some(node.first_proposal(expiry.as_mut()).await);
+        for entries in [1, 2, 3, 3] {
+            let mut proposals = Vec::from_iter(first.take());
+            while proposals.len() < entries {
+                proposals.push(node.next_proposal(expiry.as_mut()).await);
+            }
             assert!(node.has_no_call());
-            let results = vec![OpResult::Expire { more: true }];
-            let outcome = Outcome::Done(TxnResult { succeeded: true, revision: Revision(1), results });
-            node.respond_to_proposal(proposal.0, Ok(&outcome));
-            proposal = node.next_proposal(expiry.as_mut()).await;
+            for (call, command) in proposals {
+                let command = decode(&command).unwrap();
+                let (Command::WriteBy { txn, .. } | Command::WriteAfter { txn, .. }) = command else {
+                    panic!("{command:?}")
+                };
+                let history_bytes_max = (1 << 29) / entries as u64;
+                assert_eq!(txn.etcd(), Some(&EtcdRequest::ExpireWithin { history_bytes_max }));
+                let results = vec![OpResult::Expire { more: true }];
+                let outcome = Outcome::Done(TxnResult { succeeded: true, revision: Revision(1), results });
+                node.respond_to_proposal(call, Ok(&outcome));
+            }
         }
     }
 }

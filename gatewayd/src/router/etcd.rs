@@ -148,12 +148,13 @@ impl Router {
         !self.lacks_data_of(ETCD_GROUP) && self.has_local_replica(ETCD_GROUP)
     }
 
-    /// Returns whether the local replica serves a trivial read at `min_index`, which it has `wait` to apply.
+    /// Returns whether the local replica applies `min_index` within `wait`, and responds to a trivial read.
     async fn etcd_replica_applies(&self, min_index: u64, wait: Duration) -> bool {
         let span = Span::new(Bytes::new(), Bytes::new());
         let page = PageQuery { span, revision: None, limit: 0, keys_only: true, counts: false };
         let probe = LocalQuery { group: ETCD_GROUP, epoch: 0, min_index, kind: LocalQueryKind::EtcdPage(page) };
-        matches!(timeout(READ_TIMEOUT, self.try_node(None, probe, false, Instant::now() + wait)).await, Ok(Ok(Ok(_))))
+        let response = timeout(READ_TIMEOUT, self.try_node(None, probe, false, Instant::now() + wait)).await;
+        matches!(response, Ok(Ok(Ok(_) | Err(LocalQueryError::Read(ReadError::Restoring)))))
     }
 
     async fn read_etcd_replica(

@@ -206,7 +206,12 @@ mod tests {
             let mut queries = 0;
             let covered = node.serve_queries(timeout_at(later(), covered), |_, query| {
                 queries += 1;
-                if queries == 1 { Err(ReadError::NotApplied.into()) } else { Ok(page(query)) }
+                match (queries, events) {
+                    (1, _) => Err(ReadError::NotApplied.into()),
+                    (_, 1) => Ok(page(query)),
+                    // An interrupted import stays in this state.
+                    _ => Err(ReadError::Restoring.into()),
+                }
             });
             covered.await.expect("the event should be covered without a read");
             assert!(queries > 1);

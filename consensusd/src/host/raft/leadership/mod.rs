@@ -28,15 +28,27 @@ pub(super) struct Leadership {
     led: usize,
     /// When this node last became the leader of a group.
     leading_since: u64,
-    /// The last warning that there is no candidate.
-    warning: String,
     /// The leader and term of each group at the last check.
     leaders: Vec<(GroupId, Option<NodeId>, u64)>,
     /// When `leaders` last changed.
     unchanged_since: u64,
-    transfer_retry: Timer,
+    transfers: Attempts,
     /// A quarantine may last long and moves only some groups, so its attempts must not displace those for other reasons.
-    quarantine_retry: Timer,
+    quarantine_transfers: Attempts,
+}
+
+/// The repeated attempts to transfer leadership.
+#[derive(Default)]
+struct Attempts {
+    retry: Timer,
+    /// The last warning that there is no candidate.
+    warning: String,
+}
+
+impl Leadership {
+    fn attempts(&mut self, reason: TransferReason) -> &mut Attempts {
+        if reason == TransferReason::Quarantined { &mut self.quarantine_transfers } else { &mut self.transfers }
+    }
 }
 
 /// Applies the [`LeaderPolicy`] over time: it restricts campaigns, and starts and retries transfers.
@@ -91,13 +103,13 @@ impl LeadershipHandler<'_> {
     /// Transfers leadership before a shutdown, and returns whether a transfer has started.
     pub(crate) fn leave(&mut self, now: u64) -> bool {
         self.update_candidacy();
-        self.leadership.transfer_retry.start(now, TRANSFER_RETRY_MS);
+        self.leadership.transfers.retry.start(now, TRANSFER_RETRY_MS);
         self.try_transfer("stopping", TransferReason::Leaving)
     }
 
     /// Lets the next transfer start without the pause between retries.
     pub(crate) fn skip_retry_pause(&mut self) {
-        self.leadership.transfer_retry.expire();
+        self.leadership.transfers.retry.expire();
     }
 
     /// Moves the groups without a partition record to a single leader, because only such a node can change the
@@ -177,8 +189,7 @@ impl LeadershipHandler<'_> {
     /// Attempts a transfer every [`TRANSFER_RETRY_MS`], because there may be no candidate yet or the message may be
     /// lost.
     pub(super) fn transfer_if_leading(&mut self, cause: &str, reason: TransferReason, now: u64) {
-        let Leadership { transfer_retry, quarantine_retry, .. } = self.leadership;
-        let retry = if reason == TransferReason::Quarantined { quarantine_retry } else { transfer_retry };
+        let retry = &mut self.leadership.attempts(reason).retry;
         if self.policy.groups.led().next().is_some() && retry.fires(now, TRANSFER_RETRY_MS) {
             self.try_transfer(cause, reason);
         }
@@ -186,9 +197,10 @@ impl LeadershipHandler<'_> {
 
     /// Attempts a transfer and returns whether it started. A missing candidate is logged only once across retries.
     fn try_transfer(&mut self, cause: &str, reason: TransferReason) -> bool {
+        let attempts = self.leadership.attempts(reason);
         match self.policy.transfer(None, reason) {
             Ok(to) => {
-                self.leadership.warning.clear();
+                attempts.warning.clear();
                 tracing::info!(to, "{cause}: transferring leadership");
                 return true;
             }
@@ -197,9 +209,9 @@ impl LeadershipHandler<'_> {
             Err(_) if reason == TransferReason::Leaving && self.policy.is_only_voter() => {}
             Err(error) => {
                 let warning = format!("{cause}, but leadership cannot be transferred: {error}");
-                if self.leadership.warning != warning {
+                if attempts.warning != warning {
                     tracing::warn!("{warning}");
-                    self.leadership.warning = warning;
+                    attempts.warning = warning;
                 }
             }
         }

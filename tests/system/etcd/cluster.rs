@@ -265,6 +265,8 @@ async fn a_divergent_replica_is_rebuilt_with_its_history() {
     check_receipts(divergent);
 
     assert!(run_ok(first, &["tamperlock", "seal", "--limit", "1m"]).contains("Group etcd: root"));
+    // TL-3: the rebuilt replica is a source for another only once it has seen that the others confirm the seal.
+    await_chain(first, |chain| chain["agreeing"] == 3 && chain["nodes"][2]["is_unconfirmed"] != true).await;
     let rebuilt = run_ok(first, &["tamperlock", "rebuild", "node2", "--group", "etcd", "--limit", "1m"]);
     assert!(rebuilt.contains("Group etcd: node2 was rebuilt"), "{rebuilt}");
 }

@@ -4,7 +4,6 @@ mod auth;
 mod backup;
 mod cluster;
 pub mod decompression;
-pub mod fast_path;
 mod health;
 mod lease;
 mod lock;

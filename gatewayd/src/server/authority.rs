@@ -5,8 +5,8 @@
 //! keeps the entries of the client's table at the same indexes, unless an empty value is indexed in a
 //! completely full table. Malformed input is passed on for hyper to reject.
 
-use crate::grpc::fast_path::frames::{self, HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, flag, kind};
-use crate::grpc::fast_path::headers::{Reader, STATIC_MAX};
+use crate::server::fast_path::frames::{self, HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, flag, kind};
+use crate::server::fast_path::headers::{Reader, STATIC_MAX};
 use bytes::{Buf, BytesMut};
 use std::borrow::Cow;
 
@@ -135,8 +135,8 @@ fn put_block(out: &mut BytesMut, first: Header, block: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::grpc::fast_path::headers::put_number;
-    use crate::grpc::fast_path::huffman;
+    use crate::server::fast_path::headers::put_number;
+    use crate::server::fast_path::huffman;
     use proptest::prelude::*;
     use tokio::io::AsyncWriteExt;
 

@@ -1,8 +1,8 @@
 //! Fuzzes HTTP/2 frames from the client and from hyper, on a connection whose unary calls bypass hyper.
 
 use bytes::{BufMut, BytesMut};
-use mareedb_gatewayd::grpc::fast_path::connection::{Connection, Event};
-use mareedb_gatewayd::grpc::fast_path::headers::put_field;
+use mareedb_gatewayd::server::fast_path::connection::{Connection, Event};
+use mareedb_gatewayd::server::fast_path::headers::put_field;
 
 const HEADERS: u8 = 1;
 const WINDOW_UPDATE: u8 = 8;

@@ -1,5 +1,5 @@
 use super::*;
-use crate::grpc::fast_path::headers::{Method, put_field};
+use crate::server::fast_path::headers::{Method, put_field};
 use proptest::prelude::*;
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> BytesMut {

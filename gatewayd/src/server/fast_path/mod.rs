@@ -15,6 +15,7 @@ pub(crate) mod huffman;
 mod tests;
 
 use crate::auth::{Caller, Client};
+use crate::grpc::PREFIX_BYTES;
 use crate::limits::byte_budget::{self, RequestCapacity};
 use crate::limits::responses::{self, ClientResponses, OpenRequest, ResponseCapacity};
 use crate::pipeline::{self, Rejection};
@@ -353,7 +354,7 @@ impl ClientSocket {
         let Some(incoming) = self.incoming.get_mut(&stream) else {
             return;
         };
-        let max = super::PREFIX_BYTES + self.kv.router.body_bytes_max();
+        let max = PREFIX_BYTES + self.kv.router.body_bytes_max();
         let error = if !incoming.capacity.grow(bytes.len()) {
             Some(byte_budget::no_capacity())
         } else if incoming.body.len() + bytes.len() > max {
@@ -460,8 +461,8 @@ impl ClientSocket {
 fn append_chunk(body: &mut BytesMut, chunk: &[u8]) {
     let received = body.len() + chunk.len();
     let start = if body.is_empty() { chunk } else { &body[..] };
-    let declared = start.get(1..super::PREFIX_BYTES).map_or(0, |mut len| len.get_u32() as usize);
-    let total = declared.saturating_add(super::PREFIX_BYTES);
+    let declared = start.get(1..PREFIX_BYTES).map_or(0, |mut len| len.get_u32() as usize);
+    let total = declared.saturating_add(PREFIX_BYTES);
     if received > body.capacity() && (received..=2 * received).contains(&total) {
         let mut whole = BytesMut::with_capacity(total);
         whole.extend_from_slice(&body[..]);

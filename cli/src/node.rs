@@ -37,12 +37,15 @@ pub async fn get_status(connection: &Connection) -> Result<v1::NodeStatusRespons
 /// Formats the node's TLS, authentication, sandbox and audit status.
 fn security(status: &v1::Security) -> String {
     let mut lines = vec![format!("TLS: {}", status.tls_mode)];
+    let expiries =
+        |kind| status.needed_certificates.iter().filter(move |it| it.kind == kind).map(|it| it.expires_unix_ms);
     if !status.certificate.is_empty() {
-        lines[0] += &format!(
-            ", certificate {:.16} until {:.10}",
-            status.certificate,
-            time::show(status.certificate_expires_unix_ms)
-        );
+        // Release 0.2.0 reports only the earliest expiry.
+        let until = expiries("node").next().unwrap_or(status.certificate_expires_unix_ms);
+        lines[0] += &format!(", certificate {:.16} until {:.10}", status.certificate, time::show(until));
+    }
+    for (kind, name) in [("ca", "CA certificate"), ("public", "Public certificate")] {
+        lines.extend(expiries(kind).min().map(|until| format!("  {name} until {:.10}", time::show(until))));
     }
     if !status.certificate_problem.is_empty() {
         lines.push(format!("  The new certificate file was rejected: {}", status.certificate_problem));
@@ -134,6 +137,25 @@ fn render(status: &v1::NodeStatusResponse) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_certificate_is_shown_with_its_own_expiry() {
+        const DAY_MS: u64 = 86_400_000;
+        let needed = |kind: &str, expires_unix_ms| v1::NeededCertificate {
+            kind: kind.into(),
+            expires_unix_ms,
+            ..Default::default()
+        };
+        let text = security(&v1::Security {
+            tls_mode: "required".into(),
+            certificate: "9f2c".into(),
+            certificate_expires_unix_ms: DAY_MS,
+            needed_certificates: vec![needed("node", 9 * DAY_MS), needed("public", DAY_MS)],
+            ..v1::Security::default()
+        });
+        let expected = "TLS: required, certificate 9f2c until 1970-01-10\n  Public certificate until 1970-01-02\n";
+        assert!(text.contains(expected), "{text}");
+    }
 
     #[test]
     fn every_daemon_is_shown_with_its_last_exit() {

@@ -128,7 +128,7 @@ impl Tls {
         self.state.send_modify(|state| {
             state.files = files;
             let Some(node) = node else { return };
-            let until = mareedb_api::time::show(node.expires_unix_s.saturating_mul(1_000));
+            let until = mareedb_api::time::show(node.certificate.expires_unix_s.saturating_mul(1_000));
             tracing::info!(certificate = node.certificate.fingerprint, until, "TLS is {}", state.mode.as_str());
             let mut before = state.node.iter().flat_map(|before| &before.authorities);
             let removed_ca = before.any(|authority| !node.authorities.contains(authority));

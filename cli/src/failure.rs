@@ -107,7 +107,7 @@ impl Failure {
             Failure::NoConnection(tried) => {
                 let mut text = String::from("error: no node responded\n");
                 for (endpoint, reason) in tried {
-                    text.push_str(&format!("       {endpoint}: {reason}\n"));
+                    text.push_str(&format!("       {endpoint}: {}\n", reason.replace("HOST:PORT", endpoint)));
                 }
                 // The reason for a TLS failure includes its remedy.
                 if !tried.iter().any(|(_, reason)| reason.starts_with(TLS_FAILS)) {
@@ -144,7 +144,7 @@ pub fn file_remedy(error: &std::io::Error) -> &'static str {
     }
 }
 
-/// Chooses a remedy for a TLS failure.
+/// Chooses a remedy for a TLS failure. [`Failure::text`] replaces `HOST:PORT` with the endpoint.
 pub fn tls_remedy(cause: Cause) -> &'static str {
     match cause {
         Cause::OwnCertificateRejected => {
@@ -152,13 +152,13 @@ pub fn tls_remedy(cause: Cause) -> &'static str {
              cert renew FILE."
         }
         Cause::PlaintextPeer => {
-            "This node has TLS off. Connect with --endpoint http://HOST:7001, or enable TLS: see docs/tls.md."
+            "This node has TLS off. Connect with --endpoint http://HOST:PORT, or enable TLS: see docs/tls.md."
         }
         Cause::WrongName => {
             "Connect using one of those names, or reissue the node's certificate with this address: see docs/tls.md."
         }
         _ => {
-            "Inspect the node's certificate with maree-db-cli cert show HOST:7001, and specify its CA with --ca \
+            "Inspect the node's certificate with maree-db-cli cert show HOST:PORT, and specify its CA with --ca \
              FILE: see docs/tls.md."
         }
     }
@@ -228,6 +228,22 @@ impl Failure {
                 Failure::Api(error.with_remedy(remedy))
             }
             error => error.into(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tls_remedy_names_the_endpoint_that_failed() {
+        for (cause, expected) in
+            [(Cause::PlaintextPeer, "--endpoint http://db:7101,"), (Cause::Other, "cert show db:7101,")]
+        {
+            let reason = format!("{TLS_FAILS}{}", tls_remedy(cause));
+            let text = Failure::NoConnection(vec![("db:7101".into(), reason)]).text();
+            assert!(text.contains(expected), "{text}");
         }
     }
 }

@@ -1,9 +1,10 @@
 //! Loads the configuration file and adds the checks that depend on the logging library or on the contents of the data
 //! directory.
 
-use super::logging;
+use super::{logging, verify};
 use mareedb_config::{Config, missing_peers_problem};
 use mareedb_consensusd::bootstrap::permanent_name;
+use mareedb_ipc::ExitCode;
 use mareedb_storaged::offline_recovery;
 use std::path::Path;
 
@@ -34,9 +35,13 @@ pub fn default_name(config: &Config) -> Option<String> {
     if !has_data(config) || recorded.as_ref() == Some(&host_name) {
         return Some(host_name);
     }
+    // The log of a running node changes while it is read.
+    if let Err((ExitCode::Locked, _)) = verify::lock(Path::new(&config.server.data_dir)) {
+        return recorded;
+    }
     match offline_recovery::survey(config) {
         Ok(survey) => permanent_name(&survey.records).or(Some(host_name)),
-        // The log is in use, or it is damaged, which storaged will report.
+        // The log is damaged, which storaged will report.
         Err(_) => recorded,
     }
 }
@@ -44,6 +49,8 @@ pub fn default_name(config: &Config) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use mareedb_storaged::io::StdDisk;
+    use mareedb_storaged::log::{LogOptions, Unsealed};
 
     fn loaded(text: &str) -> Result<Config, String> {
         let dir = tempfile::tempdir().unwrap();
@@ -71,6 +78,23 @@ mod tests {
         assert!(report.starts_with("x: cluster.peers: is empty"), "{report}");
         std::fs::create_dir_all(data.path().join("log/shard-0")).unwrap();
         assert!(loaded(&text).is_ok());
+    }
+
+    #[test]
+    fn the_log_of_a_running_node_is_not_read() {
+        let data = tempfile::tempdir().unwrap();
+        let mut config = Config::default();
+        config.server.data_dir = data.path().display().to_string();
+        let log = data.path().join("log/shard-0");
+        std::fs::create_dir_all(&log).unwrap();
+        // This creates the key file of an empty log.
+        let options = LogOptions { segment_bytes: 1 << 20, cache_bytes_max: 0, writer: 0, acknowledged: 0 };
+        Unsealed::read(&mut StdDisk::unlocked(&log), options, &|| {}).unwrap();
+        std::fs::write(data.path().join(mareedb_config::NAME_FILE), "recorded-name\n").unwrap();
+        let lock = std::fs::File::create(data.path().join(mareedb_supervisor::lock::LOCK_FILE)).unwrap();
+        assert_eq!(default_name(&config), Some(config.node_name()), "an empty log has no name");
+        lock.lock().unwrap();
+        assert_eq!(default_name(&config).as_deref(), Some("recorded-name"));
     }
 
     #[test]

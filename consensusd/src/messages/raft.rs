@@ -8,11 +8,6 @@ use mareedb_ipc::wire::{LogPosition, NodeId, ReplicaId, Vote};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Returns the era of a term. Each recovery of a group starts a new era, which elections alone never reach (REC-6).
-pub fn era(term: u64) -> u64 {
-    term >> u32::BITS
-}
-
 /// Returns the first term of the era after that of `term`.
 pub fn next_era(term: u64) -> u64 {
     (term | u64::from(u32::MAX)).saturating_add(1)

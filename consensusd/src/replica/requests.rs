@@ -2,7 +2,7 @@
 
 use super::append_stream::IncomingStream;
 use super::{AcceptPolicy, Candidacy, Replica, SnapshotSources};
-use crate::messages::raft::{AppendRequest, Membership, era};
+use crate::messages::raft::{AppendRequest, Membership};
 use crate::rpc::frame::{Frame, Request, Response, Route};
 use crate::rt;
 use crate::storage::unexpected_response;
@@ -10,7 +10,7 @@ use mareedb_ipc::wire::stable::command::Cause;
 use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
-use mareedb_ipc::wire::{LogPosition, NodeId, RandomId, ReplicaId, Vote};
+use mareedb_ipc::wire::{LogPosition, NodeId, RandomId, ReplicaId, Vote, era};
 use mareedb_planted::planted;
 
 /// The maximum number of requests waiting for Raft. Raft handles no requests while it waits for a dead storaged to

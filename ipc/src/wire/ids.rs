@@ -133,6 +133,11 @@ impl fmt::Display for LogPosition {
     }
 }
 
+/// Returns the era of a term. Each recovery of a group starts a new era, which elections alone never reach (REC-6).
+pub fn era(term: u64) -> u64 {
+    term >> u32::BITS
+}
+
 /// A group's durable vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {

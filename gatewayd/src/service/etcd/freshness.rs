@@ -38,6 +38,8 @@ struct State {
     revision: Revision,
     /// The number of events that `revision` does not show: compactions, and those of the previous process.
     events: u64,
+    /// The era of the log that `index` refers to.
+    era: u64,
     /// A log index, and the revision and the number of events that it is known to cover.
     index: u64,
     covered_revision: Revision,
@@ -69,16 +71,28 @@ impl Reported {
         self.event_added.notify_one();
     }
 
+    /// Forgets what was covered if the group has been recovered, because its log may now end before the index.
+    pub(super) fn set_era(&self, era: u64) {
+        let mut state = self.state.lock();
+        if era > state.era {
+            *state = State { era, revision: state.revision, events: state.events + 1, ..State::default() };
+            self.event_added.notify_one();
+        }
+    }
+
     /// Returns the highest revision that the node reported before it started. It is valid once storaged has responded.
     fn saved(&self) -> Revision {
         Revision(self.storage_page.get().map_or(0, |page| page.get(Gauge::EtcdRevision)))
     }
 
-    fn cover(&self, index: u64, revision: Revision, events: u64) -> ReadFrom {
+    /// Records what an index covers, unless it was requested in an earlier era.
+    fn cover(&self, era: u64, index: u64, revision: Revision, events: u64) -> ReadFrom {
         let mut state = self.state.lock();
-        state.index = state.index.max(index);
-        state.covered_revision = state.covered_revision.max(revision);
-        state.covered_events = state.covered_events.max(events);
+        if era == state.era {
+            state.index = state.index.max(index);
+            state.covered_revision = state.covered_revision.max(revision);
+            state.covered_events = state.covered_events.max(events);
+        }
         ReadFrom::Index(index)
     }
 }
@@ -94,9 +108,9 @@ impl EtcdService {
     /// Covers each event as soon as the local replica has it. Runs until the process exits.
     pub(crate) async fn cover_events(self: Arc<Self>) {
         loop {
-            let events = self.reported.state.lock().events;
+            let known = *self.reported.state.lock();
             let index = self.router.await_etcd_replica().await;
-            self.reported.cover(index, Revision(0), events);
+            self.reported.cover(known.era, index, Revision(0), known.events);
             self.reported.event_added.notified().await;
         }
     }
@@ -119,7 +133,7 @@ impl EtcdService {
                 }
                 let page = probe(ReadFrom::Index(known.index), deadline).await??;
                 if page.newest >= known.revision && (covers_saved || page.newest >= self.reported.saved()) {
-                    return Ok(self.reported.cover(page.applied_index, page.newest, 0));
+                    return Ok(self.reported.cover(known.era, page.applied_index, page.newest, 0));
                 }
             }
             let leaderless = async {
@@ -132,7 +146,7 @@ impl EtcdService {
                 biased;
                 page = probe(ReadFrom::Quorum, deadline) => {
                     let page = page??;
-                    return Ok(self.reported.cover(page.applied_index, page.newest, known.events));
+                    return Ok(self.reported.cover(known.era, page.applied_index, page.newest, known.events));
                 }
                 () = leaderless => {}
             }
@@ -174,7 +188,7 @@ mod tests {
     async fn index_after(is_restarted: bool, prepare: impl Fn(&EtcdService)) -> ReadFrom {
         let mut node = etcd_leader();
         let etcd = node.services.etcd.clone();
-        etcd.reported.cover(0, Revision(0), (!is_restarted).into());
+        etcd.reported.cover(0, 0, Revision(0), (!is_restarted).into());
         prepare(&etcd);
         node.serve_queries(etcd.serializable_from(later()), |_, query| Ok(page(query))).await.unwrap()
     }
@@ -188,6 +202,23 @@ mod tests {
         assert_eq!(index_after(true, |_| {}).await, leader);
         plant(Some(Fault::ResponsesForgotten));
         assert_eq!(index_after(false, |etcd| _ = etcd.header(Revision(6))).await, local);
+    }
+
+    #[tokio::test]
+    async fn a_read_does_not_wait_for_an_index_that_a_recovery_has_discarded() {
+        let mut node = etcd_leader();
+        let etcd = node.services.etcd.clone();
+        etcd.reported.cover(0, 500, Revision(5), 1);
+        let mut recovered = view(1, 1);
+        recovered.groups.push(GroupView { id: ETCD_GROUP, term: 1 << 32, ..recovered.groups[1].clone() });
+        node.consensus_sends(&FromConsensus::View(Box::new(recovered)));
+        assert!(futures::poll!(pin!(etcd.clone().track_leader())).is_pending());
+        // This response was requested before the recovery.
+        etcd.reported.cover(0, 501, Revision(5), 2);
+        for _ in 0..2 {
+            let from = node.serve_queries(etcd.serializable_from(later()), |_, query| Ok(page(query))).await;
+            assert_eq!(from.unwrap(), ReadFrom::Index(1));
+        }
     }
 
     #[tokio::test]

@@ -1,7 +1,7 @@
 //! Decides when a call fails because this node has no leader, so that its client can use another node.
 
 use super::EtcdService;
-use mareedb_ipc::wire::ETCD_GROUP;
+use mareedb_ipc::wire::{ETCD_GROUP, era};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -42,12 +42,17 @@ impl EtcdService {
         *since
     }
 
-    /// Notices the loss of the leader while no calls arrive. Runs until the process exits.
+    /// Notices a recovery of the group, and the loss of its leader while no calls arrive. Runs until the process exits.
     pub(crate) async fn track_leader(self: Arc<Self>) {
         let mut view = self.router.calls().watch_view();
-        self.check_leader();
-        while view.changed().await.is_ok() {
+        loop {
             self.check_leader();
+            if let Some(term) = self.router.view().and_then(|view| Some(view.group(ETCD_GROUP)?.term)) {
+                self.reported.set_era(era(term));
+            }
+            if view.changed().await.is_err() {
+                return;
+            }
         }
     }
 

@@ -7,6 +7,7 @@ use crate::messages::raft::VoteRequest;
 use crate::raft::Raft;
 use crate::rpc::PeerRpc;
 use crate::rpc::frame::{Request, Response, Route};
+use crate::rpc::round_trips::Distance;
 use crate::rt;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -42,7 +43,7 @@ impl Reads {
             let voters = voters.clone();
             async move { voters.index().await }.boxed()
         };
-        Reads { rounds: Rounds::new(rpc, round), replies }
+        Reads { rounds: Rounds::new(rpc, Distance::Local, round), replies }
     }
 
     /// Queues a call for the next round.

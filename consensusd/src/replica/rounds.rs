@@ -3,6 +3,7 @@
 //! before a write that the caller has observed (LIN-1, PART-6).
 
 use crate::rpc::PeerRpc;
+use crate::rpc::round_trips::Distance;
 use crate::rt;
 use futures::StreamExt;
 use futures::future::{BoxFuture, Either, select};
@@ -48,8 +49,13 @@ struct Queue<T> {
 }
 
 impl<T: Clone + Send + 'static> Rounds<T> {
-    pub(super) fn new(rpc: Arc<PeerRpc>, round: impl Fn() -> Round<T> + Send + Sync + 'static) -> Rounds<T> {
-        Rounds::with_overlap(round, move || if rpc.has_distant_peer() { OVERLAP } else { NEAR_OVERLAP })
+    /// Creates a queue for which nodes up to the distance `near` count as close.
+    pub(super) fn new(
+        rpc: Arc<PeerRpc>,
+        near: Distance,
+        round: impl Fn() -> Round<T> + Send + Sync + 'static,
+    ) -> Rounds<T> {
+        Rounds::with_overlap(round, move || if rpc.distance() > near { OVERLAP } else { NEAR_OVERLAP })
     }
 
     pub(super) fn with_overlap(

@@ -28,9 +28,9 @@ use mareedb_ipc::wire::{Encoded, RandomId, ReplicaId};
 use mareedb_ipc::{Outbox, PushError};
 use parking_lot::Mutex;
 use peers::PEERS_MAX;
+use round_trips::Distance;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
@@ -65,7 +65,7 @@ pub enum RpcError {
 
 /// The peer RPC client, which tracks all pending calls of this process.
 pub struct PeerRpc {
-    has_distant_peer: AtomicBool,
+    distance: Mutex<Distance>,
     peer: Arc<Outbox>,
     bulk: Arc<Outbox>,
     inner: Mutex<Inner>,
@@ -141,7 +141,7 @@ impl PeerRpc {
     /// Creates a client that sends through the outboxes of the peer channel and the bulk channel.
     pub fn new(peer: Arc<Outbox>, bulk: Arc<Outbox>, command_limit: CommandLimit) -> Arc<PeerRpc> {
         Arc::new(PeerRpc {
-            has_distant_peer: AtomicBool::new(false),
+            distance: Mutex::default(),
             peer,
             bulk,
             addresses: Addresses::default(),
@@ -234,14 +234,14 @@ impl PeerRpc {
         self.peer.message_max()
     }
 
-    /// Returns whether some node is outside the local network.
-    pub fn has_distant_peer(&self) -> bool {
-        self.has_distant_peer.load(Ordering::Relaxed)
+    /// Returns the distance of the furthest node.
+    pub fn distance(&self) -> Distance {
+        *self.distance.lock()
     }
 
     /// Records the result of the latest round-trip measurements.
-    pub fn set_distant_peer(&self, has_distant_peer: bool) {
-        self.has_distant_peer.store(has_distant_peer, Ordering::Relaxed);
+    pub fn set_distance(&self, distance: Distance) {
+        *self.distance.lock() = distance;
     }
 
     /// Returns the command size limit, which depends on the rings of all members.

@@ -8,8 +8,22 @@ use std::collections::{BTreeMap, VecDeque};
 const SAMPLES: usize = 8;
 /// The number of sent timestamps retained for matching echoes.
 const SENT_MAX: usize = 64;
-/// A node is in the local network if one of this many samples was below a millisecond. Load inflates most of them.
-const LOCAL_SAMPLES: u32 = 256;
+/// The number of samples from which the distance is taken. Sustained load inflates nearly all of them.
+const DISTANCE_SAMPLES: usize = 256;
+/// The longest round trip within a region.
+const REGION_MS: u64 = 2;
+
+/// How far away a node is, judged by its shortest round trip.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Distance {
+    /// Less than a millisecond, or not measured yet.
+    #[default]
+    Local,
+    /// As between the zones of a region. A local node also appears this far away while the CPUs are busy.
+    Regional,
+    /// Further than that.
+    Remote,
+}
 
 /// Round-trip times to the other nodes, in milliseconds.
 #[derive(Debug, Default)]
@@ -17,8 +31,6 @@ pub struct RoundTrips {
     /// The wall clock times that were sent, each with its monotonic send time.
     sent: VecDeque<(u64, u64)>,
     by_addr: BTreeMap<String, VecDeque<u64>>,
-    /// The number of further samples for which each node counts as local.
-    local_for: BTreeMap<String, u32>,
 }
 
 impl RoundTrips {
@@ -38,23 +50,25 @@ impl RoundTrips {
         };
         let round_trip = now.saturating_sub(*at).saturating_sub(echo.age_ms);
         let samples = self.by_addr.entry(addr.to_owned()).or_default();
-        if samples.len() == SAMPLES {
+        if samples.len() == DISTANCE_SAMPLES {
             samples.pop_front();
         }
         samples.push_back(round_trip);
-        let local_for = self.local_for.entry(addr.to_owned()).or_default();
-        *local_for = if round_trip == 0 { LOCAL_SAMPLES } else { local_for.saturating_sub(1) };
     }
 
-    /// Returns whether the node at `addr` has been measured, and is outside the local network.
-    pub fn is_distant(&self, addr: &str) -> bool {
-        self.local_for.get(addr) == Some(&0)
+    /// Returns the distance of the node at `addr`.
+    pub fn distance(&self, addr: &str) -> Distance {
+        match self.by_addr.get(addr).and_then(|samples| samples.iter().min()) {
+            None | Some(0) => Distance::Local,
+            Some(1..=REGION_MS) => Distance::Regional,
+            Some(_) => Distance::Remote,
+        }
     }
 
     /// Returns the shortest recent round-trip time, or `None` if there are too few samples.
     pub fn shortest(&self, addr: &str) -> Option<u64> {
         let samples = self.by_addr.get(addr)?;
-        samples.iter().min().filter(|_| samples.len() == SAMPLES).copied()
+        samples.iter().rev().take(SAMPLES).min().filter(|_| samples.len() >= SAMPLES).copied()
     }
 }
 
@@ -66,14 +80,18 @@ mod tests {
     fn load_does_not_make_a_local_node_distant() {
         let mut trips = RoundTrips::default();
         trips.sent(7, 0);
-        let mut is_distant_after = |ms| {
+        let mut distance_after = |ms| {
             trips.echoed("a", ClockEcho { wall_ms: 7, age_ms: 0 }, ms);
-            trips.is_distant("a")
+            trips.distance("a")
         };
-        assert!(is_distant_after(2));
-        assert!(!is_distant_after(0));
-        assert!(!(1..LOCAL_SAMPLES).any(|_| is_distant_after(20)));
-        assert!(is_distant_after(20));
+        // These samples are from a node on the same machine, under a load that began when it started.
+        assert_eq!(distance_after(7), Distance::Remote);
+        assert_eq!([2, 9, 1, 25].map(&mut distance_after), [Distance::Regional; 4]);
+        assert_eq!(distance_after(0), Distance::Local);
+        assert!((1..DISTANCE_SAMPLES).all(|_| distance_after(20) == Distance::Local));
+        assert_eq!(trips.shortest("a"), Some(20));
+        trips.echoed("a", ClockEcho { wall_ms: 7, age_ms: 0 }, 20);
+        assert_eq!(trips.distance("a"), Distance::Remote);
     }
 
     #[test]

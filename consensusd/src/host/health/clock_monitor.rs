@@ -100,7 +100,8 @@ impl ClockMonitor {
         }
         let wall_ms = io.clock.wall_ms();
         self.round_trips.sent(wall_ms, now);
-        io.rpc.set_distant_peer(cluster.member_addrs().iter().any(|addr| self.round_trips.is_distant(addr)));
+        let furthest = cluster.member_addrs().iter().map(|addr| self.round_trips.distance(addr)).max();
+        io.rpc.set_distance(furthest.unwrap_or_default());
         for addr in cluster.member_addrs() {
             let frame = Frame::Clock { wall_ms, echo: self.offsets.echo(&addr, now), ahead: self.is_ahead() };
             io.rpc.send(&addr, &frame);

@@ -9,9 +9,9 @@ mod own_entries;
 
 pub use own_entries::FirstEntry;
 
-use super::tickets::Tickets;
 use super::tickets::floor::Floor;
 use super::tickets::stamper::Stamper;
+use super::tickets::{self, Tickets};
 use super::write_trace::{Slowest, WriteTracer};
 use crate::clock::Clock;
 use crate::gateway_replies::{Call, GatewayReplies};
@@ -19,6 +19,7 @@ use crate::group::Proposal;
 use crate::raft::{Proposed, Raft};
 use crate::rpc::PeerRpc;
 use crate::rpc::command_limit::{EffectiveLimit, LimitSource};
+use crate::rpc::round_trips::Distance;
 use crate::rt;
 use crate::storage::log_link::LogLink;
 use bytes::Bytes;
@@ -84,6 +85,11 @@ impl Queue {
 }
 
 impl Shared {
+    /// Returns whether round trips, rather than CPU time, decide how long a write takes.
+    fn has_distant_peer(&self) -> bool {
+        self.rpc.distance() > if self.stamper.needs_tickets() { tickets::NEAR } else { Distance::Local }
+    }
+
     /// Returns the error for a command of `bytes` bytes, or `None` if it is within the limit.
     fn size_error(&self, limit: &EffectiveLimit, bytes: usize) -> Option<ConsensusError> {
         let reason = limit.rejection_reason(bytes)?;
@@ -211,7 +217,7 @@ impl Proposals {
             };
             // Between distant nodes, the next batch must not wait for this one's ticket before it requests its own.
             // Between close ones, that wait is short and lets the batch grow.
-            if me.stamper.needs_tickets() && me.rpc.has_distant_peer() {
+            if me.stamper.needs_tickets() && me.has_distant_peer() {
                 let proposals = self.clone();
                 rt::spawn(async move { proposals.propose(batch, permit).await });
             } else {
@@ -223,7 +229,7 @@ impl Proposals {
     /// Lets a batch grow under load. Replicating one costs as much CPU time as about ten small commands in it.
     async fn wait_for_batch(&self) {
         // With distant nodes, many commands are in flight even while the CPUs are idle.
-        if self.0.rpc.has_distant_peer() {
+        if self.0.has_distant_peer() {
             return;
         }
         loop {

@@ -65,7 +65,7 @@ impl Replica {
         let (issuer, ticket) = (&self.0.issuer, ticket_after(above));
         // The first ticket of a term has to exceed the ceiling, however high that is.
         let has_issued = || issuer.last.try_lock().is_ok_and(|last| Some(last.0) == self.raft().leading_term());
-        if self.rpc().has_distant_peer() && ticket.0 > issuer.ceiling.load(Ordering::Relaxed) && has_issued() {
+        if self.rpc().distance() > super::NEAR && ticket.0 > issuer.ceiling.load(Ordering::Relaxed) && has_issued() {
             // The caller tries again, and reports the error.
             let _ = self.raise_ceiling(ticket).await;
         }

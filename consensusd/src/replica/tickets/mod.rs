@@ -11,6 +11,7 @@ use super::Replica;
 use super::rounds::Rounds;
 use crate::rpc::PeerRpc;
 use crate::rpc::frame::{Request, Response, Route};
+use crate::rpc::round_trips::Distance;
 use crate::rt;
 use futures::FutureExt;
 use futures::future::{Either, select};
@@ -24,6 +25,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+/// Up to this distance, fewer requests and larger batches are worth more than the round trips that pipelining saves.
+pub(super) const NEAR: Distance = Distance::Regional;
 /// The delay before a failed request is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// The interval at which a pending request checks whether the meta group has another leader.
@@ -52,7 +55,7 @@ impl Tickets {
     pub fn new(rpc: Arc<PeerRpc>) -> Tickets {
         let shared = Arc::new(Shared::default());
         let requester = shared.clone();
-        Tickets { shared, rounds: Rounds::new(rpc, move || requester.clone().request().boxed()) }
+        Tickets { shared, rounds: Rounds::new(rpc, NEAR, move || requester.clone().request().boxed()) }
     }
 
     /// Sets this node's replica of the meta group.

@@ -109,7 +109,7 @@ pub fn split_error(at: &[u8], reason: SplitRejection) -> MembersError {
             "Use a prefix of the key. The split key does not have to exist.",
         ),
         SplitRejection::Restoring => precondition_failed(
-            "a restore is in progress; nothing was split",
+            format!("a restore is in progress; nothing was split at '{}'", at.escape_ascii()),
             "Try again after the restore has finished.",
         ),
         SplitRejection::OnExpiry => precondition_failed(

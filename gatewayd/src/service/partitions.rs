@@ -1,12 +1,16 @@
 //! Partition administration (docs/partitions.md), shared by REST and gRPC: listing, splitting and moving.
 
 use crate::auth::{Caller, ReadConsistency, Requirement};
-use crate::router::Router;
+use crate::router::{Router, restoring};
 use crate::service::cluster::ClusterAdmin;
+use crate::service::kv::remaining_ms;
+use crate::text::display_key;
 use crate::view::{count_voters, node_name};
+use bytes::Bytes;
 use mareedb_api::values::Power;
-use mareedb_api::{ApiError, SCHEMA_VERSION, v1};
+use mareedb_api::{ApiError, ErrorCode, SCHEMA_VERSION, v1};
 use mareedb_ipc::wire::stable::command::{PARTITION_LEVEL, SCALE_LEVEL};
+use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::stable::members::MembersAction;
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, PartitionAction};
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
@@ -90,6 +94,37 @@ pub(super) async fn change(
     }
 }
 
+/// Rejects a split that the partition would reject, before the coordinator assigns an id that can never be reused. If
+/// the check does not complete by `deadline`, the decision is left to the partition.
+async fn check_split(router: &Router, at: &Bytes, deadline: Instant) -> Result<(), ApiError> {
+    let parent = router.partition_of(at);
+    let is_supported = router.view().is_some_and(|view| view.bft.is_none() && view.level >= SCALE_LEVEL);
+    let mut next =
+        (is_supported && parent.range.start != at && router.leader_of(parent.group).is_ok()).then(Bytes::new);
+    let rejection = |reason, remedy| {
+        Err(ApiError::new(ErrorCode::PreconditionFailed, format!("{reason}; nothing was split at {}", display_key(at)))
+            .with_remedy(remedy))
+    };
+    while let Some(cursor) = next.take() {
+        let query = LocalQueryKind::ExpiryAcross { at: at.clone(), cursor };
+        match router.query_partition(&parent, query, ReadConsistency::Linearizable, deadline).await {
+            Ok(LocalQueryResponse::ExpiryAcross(Some((key, target)), _)) => {
+                let (key, target) = (display_key(&key), display_key(&target));
+                return rejection(
+                    format!("when {key} expires, it writes to {target} across the boundary (on_expiry, put_back)"),
+                    "Choose a split key that keeps both keys on the same side, or wait until that key has expired.",
+                );
+            }
+            Ok(LocalQueryResponse::ExpiryAcross(None, cursor)) => next = cursor,
+            Err(error) if error == restoring() => {
+                return rejection("a restore is in progress".into(), "Try again after the restore has finished.");
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
 pub(crate) async fn split(
     cluster: &ClusterAdmin,
     caller: &Caller,
@@ -101,7 +136,10 @@ pub(crate) async fn split(
         return Err(ApiError::bad_request(reason)
             .with_remedy("The split key does not have to exist, so you can use a prefix of a longer key."));
     }
-    change(cluster, caller, PartitionAction::Split { at: at.clone() }, request.timeout_ms, |it| it.start == at).await
+    let deadline = cluster.router.deadline(request.timeout_ms)?;
+    check_split(&cluster.router, &at, deadline - deadline.saturating_duration_since(Instant::now()) / 2).await?;
+    change(cluster, caller, PartitionAction::Split { at: at.clone() }, remaining_ms(deadline), |it| it.start == at)
+        .await
 }
 
 pub(crate) async fn move_partition(

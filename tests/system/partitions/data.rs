@@ -128,10 +128,12 @@ async fn a_split_is_transparent_except_for_cross_partition_transactions() {
     changes(&mut expiry_watch, 4).await;
     assert_eq!(client.count(prefix("y/")).await.unwrap(), 0);
 
+    let across = client.put("a/1", "1").ttl(Duration::from_secs(600)).on_expiry("z/9", None).await.unwrap_err();
+    assert!(across.to_string().contains("on_expiry must write to the same partition"), "{across}");
     // A split is rejected if a key's expiry would write across the new boundary.
     client.put("a/1", "1").ttl(Duration::from_secs(600)).on_expiry("a/9", None).await.unwrap();
     let (code, text) = cli(&nodes[0], &["partition", "split", "a/5"]);
-    assert!(code != 0 && text.contains("on_expiry"), "{text}");
+    assert!(code != 0 && text.contains("when the key 'a/1' expires, it writes to the key 'a/9'"), "{text}");
 
     run_ok(&nodes[0], &["tamperlock", "verify"]);
     let dir = tempfile::tempdir().unwrap();

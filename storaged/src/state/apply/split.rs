@@ -68,16 +68,20 @@ fn is_restore_divisible(state: &StateRecord) -> bool {
         && state.extension.restore.is_some_and(|it| it.records == 0)
 }
 
+/// Returns the key that an entry of the lease index or the expiry index refers to.
+pub(crate) fn expiring_key(pair: &[u8]) -> Option<&[u8]> {
+    match keys::parse_due(pair) {
+        Some((_, Due::Key(key))) => Some(key),
+        _ => keys::parse_leased(pair),
+    }
+}
+
 /// Returns whether the `on_expiry` put of any key targets the other side of `at`.
 fn writes_across(batch: &Batch, at: &[u8], range: &KeyRange) -> Result<bool, StoreError> {
     let mut is_found = false;
     for space in [b"k", b"x"] {
         batch.scan(space.to_vec(), after_prefix(space), |pair, _| {
-            let key = match keys::parse_due(&pair) {
-                Some((_, Due::Key(key))) => Some(key),
-                _ => keys::parse_leased(&pair),
-            };
-            if let Some(key) = key.filter(|key| range.contains(key)) {
+            if let Some(key) = expiring_key(&pair).filter(|key| range.contains(key)) {
                 let put = write::current(batch, key)?.and_then(|version| version.expiry?.on_expiry);
                 is_found |= put.is_some_and(|put| (put.key[..] < *at) != (key < at));
             }

@@ -8,6 +8,7 @@ mod older_clients;
 pub mod order;
 mod outage;
 mod recovery;
+mod restore;
 mod spread;
 mod tamperlock;
 

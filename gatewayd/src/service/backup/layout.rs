@@ -2,6 +2,7 @@
 //!
 //! The first partition starts the restore and is split while it is still empty, so all partitions inherit the restore.
 //! They stay pinned to their former nodes until the data is loaded, because the planner cannot foresee their sizes.
+//! An only partition is not left pinned, because an abandoned restore could not tell that pin from an operator's.
 //! Callers have the backup privilege, which allows these changes only while a restore is in progress.
 
 use super::BackupService;
@@ -71,6 +72,15 @@ impl Changes<'_> {
         Ok(())
     }
 
+    async fn split(&mut self, wanted: &BackupPartition) -> Result<(), ApiError> {
+        self.ensure(wanted, PartitionAction::Split { at: wanted.start.clone() }, |_| true).await
+    }
+
+    async fn unpin(&mut self, wanted: &BackupPartition) -> Result<(), ApiError> {
+        let group = self.service.router.partition_of(&wanted.start).group;
+        self.ensure(wanted, PartitionAction::Unpin { group }, |it| !it.replicas_pinned).await
+    }
+
     /// Pins a partition to its former nodes, provided that this cluster has available nodes of the same names.
     async fn place(&mut self, wanted: &BackupPartition) -> Result<(), ApiError> {
         let (router, nodes) = (&self.service.router, &wanted.voters);
@@ -80,8 +90,8 @@ impl Changes<'_> {
         let factor = self.list.replication_factor.unwrap_or(0) as usize;
         let group = router.partition_of(&wanted.start).group;
         if !(1..=factor).contains(&nodes.len()) || !nodes.iter().all(is_available) {
-            // It may have inherited the pin of the first partition.
-            return self.ensure(wanted, PartitionAction::Unpin { group }, |it| !it.replicas_pinned).await;
+            // It may have inherited the pin of the second partition.
+            return self.unpin(wanted).await;
         }
         let action = PartitionAction::Place { group, nodes: nodes.clone() };
         self.ensure(wanted, action, |it| {
@@ -106,12 +116,19 @@ impl BackupService {
             return Ok(0);
         }
         let mut changes = Changes::new(self, deadline)?;
-        // The others inherit this pin, so no split has to wait for the planner's moves.
+        let [second, rest @ ..] = later else {
+            changes.place(first).await?;
+            changes.unpin(first).await?;
+            return Ok(changes.pending);
+        };
+        changes.split(second).await?;
         changes.place(first).await?;
-        for wanted in later {
-            changes.ensure(wanted, PartitionAction::Split { at: wanted.start.clone() }, |_| true).await?;
+        // The others inherit this pin, so no further split has to wait for the planner's moves.
+        changes.place(second).await?;
+        for wanted in rest {
+            changes.split(wanted).await?;
         }
-        for wanted in later {
+        for wanted in rest {
             changes.place(wanted).await?;
         }
         let unsettled = changes.list.partitions.iter().filter(|it| !["serving", "asleep"].contains(&&*it.state));
@@ -139,7 +156,9 @@ impl BackupService {
                 continue;
             }
             if !wanted.replicas_pinned {
-                changes.ensure(wanted, PartitionAction::Unpin { group }, |it| !it.replicas_pinned).await?;
+                changes.unpin(wanted).await?;
+            } else if layout.len() == 1 {
+                changes.place(wanted).await?;
             }
             if !wanted.pinned_leader.is_empty() {
                 let action = PartitionAction::Lead { group, node: wanted.pinned_leader.clone() };
@@ -186,7 +205,7 @@ impl BackupService {
             return Ok(0);
         }
         // This comes first, so that a retry of an interrupted request completes it.
-        // The pin of an only partition may be the operator's.
+        // The pin of an only partition is the operator's.
         let partitions = list(&self.router)?.partitions;
         for pinned in partitions.iter().filter(|it| it.replicas_pinned && partitions.len() > 1) {
             let action = PartitionAction::Unpin { group: self.router.partition_of(&pinned.start).group };

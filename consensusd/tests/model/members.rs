@@ -4,7 +4,7 @@ use crate::cluster::{Cluster, DEFAULT, SPARE, TIMEOUT, leads_data_group};
 use mareedb_consensusd::members::Metadata;
 use mareedb_consensusd::messages::raft::Membership;
 use mareedb_consensusd::rpc::frame::{Frame, Request};
-use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
+use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus};
 use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
 use mareedb_ipc::wire::stable::members::{MembersAction, MembersErrorKind, MembersReply, MembersRequest};
@@ -147,6 +147,27 @@ fn is_meta_frame(frame: &Frame) -> bool {
         return false;
     };
     route.group == META_GROUP
+}
+
+/// No drained node accepts an ordinary transfer, but only the leader of all groups can change the membership.
+#[test]
+fn drained_nodes_agree_on_one_leader_for_all_groups() {
+    let cluster = form(None);
+    let old = cluster.leader_of_all();
+    let others = [(old + 1) % 3, (old + 2) % 3];
+    let drain = |node| {
+        let request = AdminRequest::Drain { drains: true };
+        let replies = cluster.network().call(node, |call| ToConsensus::Admin { call, request });
+        replies.recv_timeout(TIMEOUT).expect("the request timed out");
+    };
+    others.into_iter().for_each(drain);
+    cluster.network().delay(old, |_, frame| is_meta_frame(frame));
+    cluster.network().wait("another node to lead the meta group", |views| {
+        views[&old].group(META_GROUP)?.leader.filter(|leader| Some(*leader) != views[&old].me.id)
+    });
+    drain(old);
+    cluster.network().heal();
+    start_change(&cluster, cluster.leader_of_all(), &MembersAction::Jobs);
 }
 
 fn is_campaign(frame: &Frame) -> bool {

@@ -154,9 +154,11 @@ impl LeadershipHandler<'_> {
             let matched = |id| *status.matched.get(&id)?;
             let voters = status.members.voters();
             let target = status.members.all().find(|(id, location)| {
+                let addr = io.rpc.addresses().resolve(location);
                 location.node == *meta
                     && voters.contains(id)
-                    && cluster.peers.is_fit_to_lead(&io.rpc.addresses().resolve(location), now)
+                    && self.policy.can_unite_at(&addr, now)
+                    && !cluster.peers.is_clock_ahead(&addr)
                     && groups.is_caught_up(replica.group(), matched(*id), status.last, now)
             });
             if let Some((target, _)) = target {

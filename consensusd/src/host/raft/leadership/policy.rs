@@ -26,6 +26,8 @@ pub(crate) enum TransferReason {
     Quarantined,
     /// This node is about to stop.
     Leaving,
+    /// The meta group and the data group have different leaders.
+    Uniting,
 }
 
 /// A replica that could take over a group, with its ranking criteria. A correct clock matters more than a few entries,
@@ -173,6 +175,14 @@ impl<'a> LeaderPolicy<'a> {
             && (self.is_split() || !self.tamperlock.has_data_in_quarantine())
     }
 
+    /// Whether the node at `addr`, which leads the meta group or the data group, can take over the other one. If both
+    /// nodes lead only as a last resort, one of them must still lead both groups, or the membership could not change.
+    pub(super) fn can_unite_at(&self, addr: &str, now: u64) -> bool {
+        let peers = &self.cluster.peers;
+        peers.accepts_leadership(addr, now)
+            || (self.avoids_leadership() && peers.is_online(addr, now) && !peers.is_disk_stalled(addr, now))
+    }
+
     /// Transfers the groups that this node leads to a single candidate, and returns the candidate's name.
     ///
     /// # Errors
@@ -194,7 +204,10 @@ impl<'a> LeaderPolicy<'a> {
                 // A transfer to a node that is not reachable would block.
                 let addr = self.io.rpc.addresses().resolve(location);
                 let accepts = self.quarantines_allow(replica.group(), location.node)
-                    && self.cluster.peers.accepts_leadership(&addr, now);
+                    && match reason {
+                        TransferReason::Uniting => self.can_unite_at(&addr, now),
+                        _ => self.cluster.peers.accepts_leadership(&addr, now),
+                    };
                 let has_correct_clock = !self.cluster.peers.is_clock_ahead(&addr);
                 // A transfer gains nothing if both clocks are ahead.
                 let clock_is_fine = has_correct_clock || !self.health.clocks.is_ahead();
@@ -267,7 +280,11 @@ impl<'a> LeaderPolicy<'a> {
 
     /// Starts transferring one group to `node` if that node is eligible. Returns whether the transfer started.
     pub(crate) fn transfer_group_to(&self, replica: &Replica, node: NodeId, now: u64) -> bool {
-        let candidates = self.candidates(replica, Some(node), TransferReason::Unfit, now);
+        self.transfer_group(replica, node, TransferReason::Unfit, now)
+    }
+
+    fn transfer_group(&self, replica: &Replica, node: NodeId, reason: TransferReason, now: u64) -> bool {
+        let candidates = self.candidates(replica, Some(node), reason, now);
         let Some(candidate) = candidates.get(&node).filter(|candidate| candidate.has_correct_clock) else {
             return false;
         };
@@ -282,7 +299,7 @@ impl<'a> LeaderPolicy<'a> {
             return;
         };
         for replica in self.groups.common().filter(|replica| replica.raft().is_leader()) {
-            self.transfer_group_to(replica, other, now);
+            self.transfer_group(replica, other, TransferReason::Uniting, now);
         }
     }
 

@@ -14,6 +14,8 @@ use tokio::time::Instant;
 
 /// Differences up to this size are ignored, because they come from the state machine's grace period.
 const TOLERANCE_MS: u64 = 1_000;
+/// Maximum age of the last entry of a partition that has a leader and expiring keys.
+const ENTRY_AGE_MS_MAX: u64 = 2_000;
 
 impl KvService {
     /// Fills in the expiry of leased items outside the first partition, which alone knows it.
@@ -52,7 +54,11 @@ impl KvService {
                         .query_partition(&part, LocalQueryKind::Status, ReadConsistency::Linearizable, deadline)
                         .await?;
                     let LocalQueryResponse::Status(status) = response else { return Err(unexpected_response()) };
-                    *unknown.insert((status.revision.unix_ms().min(wall_ms()), status.clock_ms))
+                    // With tickets, the revision can be much older than the last entry, because some create none.
+                    let now_ms = wall_ms();
+                    let earliest_ms =
+                        if self.router.uses_tickets() { now_ms.saturating_sub(ENTRY_AGE_MS_MAX) } else { 0 };
+                    *unknown.insert((status.revision.unix_ms().clamp(earliest_ms, now_ms), status.clock_ms))
                 }
             };
             let expires_ms = expiry.due_ms.checked_sub(clock_ms).map_or(0, |remaining_ms| unix_ms + remaining_ms);
@@ -61,5 +67,35 @@ impl KvService {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemons::tests::later;
+    use crate::router::tests::{TestNode, split_view, status_at};
+    use mareedb_ipc::wire::Revision;
+    use mareedb_ipc::wire::gateway::FromConsensus;
+    use mareedb_ipc::wire::stable::expiry::Expiry;
+
+    #[tokio::test]
+    async fn an_expiry_includes_a_pause_after_which_the_partition_has_no_new_revision() {
+        let mut node = TestNode::new(Default::default());
+        node.consensus_sends(&FromConsensus::View(Box::new(split_view())));
+        let (services, written) = (node.services.clone(), Revision::from_unix_ms(1_000));
+        let mut items = [Item {
+            key: "x".into(),
+            value: "v".into(),
+            create_revision: written,
+            mod_revision: written,
+            version: 1,
+            expiry: Some(Box::new(Expiry { due_ms: 5_000, unix_ms: 6_000, ..Expiry::default() })),
+            by: String::new(),
+        }];
+        let (status, started_ms) = (LocalQueryResponse::Status(status_at(written.0)), wall_ms());
+        node.serve_queries(services.kv.correct_expiry(&mut items, later()), |_, _| Ok(status.clone())).await.unwrap();
+        let expected = started_ms + 5_000 - ENTRY_AGE_MS_MAX..wall_ms() + 5_000;
+        assert!(expected.contains(&items[0].expiry.as_ref().unwrap().unix_ms), "{items:?}");
     }
 }

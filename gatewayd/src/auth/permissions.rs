@@ -446,7 +446,9 @@ impl Grant {
             | EtcdRequest::RevokeWithin { restriction, .. } => self.missing_lease_permission(restriction.as_ref()),
             EtcdRequest::Grant { .. } | EtcdRequest::Compact(_) => self.missing_permission(Requirement::EtcdAnyWrite),
             EtcdRequest::Renew(_) => Some("renew etcd leases for other callers".into()),
-            EtcdRequest::ExpireWithin { .. } => Some("expire etcd leases".into()),
+            EtcdRequest::ExpireWithin { .. } | EtcdRequest::ExpireWithinShare { .. } => {
+                Some("expire etcd leases".into())
+            }
             EtcdRequest::Restore { .. } => self.missing_permission(Requirement::Privilege(Power::Backup)),
         }
     }

@@ -161,7 +161,7 @@ impl Router {
     /// Returns how many of `leases` etcd leases may end together, and the share of that limit for each.
     pub(crate) fn share_lease_history(&self, leases: u64) -> (u64, Option<u64>) {
         let Some(bytes) = self.lease_history_bytes_max() else { return (leases, None) };
-        // A lease that exceeds its share is postponed, so the shares must not become small.
+        // A lease that exceeds its share needs a round of its own, so the shares must not become small.
         let leases = leases.min(bytes / ALWAYS_ALLOWED_BYTES);
         (leases, Some(bytes / leases))
     }

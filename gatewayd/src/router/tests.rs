@@ -11,7 +11,7 @@ use mareedb_api::v1;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::gateway::{DiskTime, FromConsensus, ToConsensus, WriteSteps};
 use mareedb_ipc::wire::read::{ReadReply, SentReadCall};
-use mareedb_ipc::wire::stable::command::{Command, Op, Outcome, Txn};
+use mareedb_ipc::wire::stable::command::{Command, Op, OpResult, Outcome, Txn, TxnResult};
 use mareedb_ipc::wire::stable::forwarded::{ConsensusError, Query, ReadResponse};
 use mareedb_ipc::wire::stable::hello::NodeIdentity;
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryError, LocalQueryResponse, ReplicaStatus};
@@ -95,7 +95,17 @@ impl TestNode {
     pub(crate) async fn serve_queries<T>(
         &mut self,
         request: impl Future<Output = T>,
+        respond: impl FnMut(&mut TestNode, &LocalQuery) -> Result<LocalQueryResponse, LocalQueryError>,
+    ) -> T {
+        self.serve(request, respond, |_, op| panic!("unexpected proposal: {op:?}")).await
+    }
+
+    /// Like [`TestNode::serve_queries`], and `apply` executes or rejects the operation of each write, at revision 1.
+    pub(crate) async fn serve<T>(
+        &mut self,
+        request: impl Future<Output = T>,
         mut respond: impl FnMut(&mut TestNode, &LocalQuery) -> Result<LocalQueryResponse, LocalQueryError>,
+        mut apply: impl FnMut(GroupId, Op) -> Result<OpResult, Outcome>,
     ) -> T {
         let mut storage = self._node.attach(Role::Storage);
         let mut replies = storage.sender(Role::Gateway, Channel::Read(0));
@@ -114,8 +124,17 @@ impl TestNode {
                     let ticket = mareedb_ipc::wire::stable::ticket::ticket_after(above);
                     self.consensus_sends(&FromConsensus::Ticket { call, result: Ok(ticket) });
                 }
-                Some(ToConsensus::Propose { command, .. }) => {
-                    panic!("unexpected proposal: {:?}", decode::<Command>(&command))
+                Some(ToConsensus::Propose { call, group, command, .. }) => {
+                    let done =
+                        |it| Outcome::Done(TxnResult { succeeded: true, revision: Revision(1), results: vec![it] });
+                    let outcome = match decode(&command).unwrap() {
+                        Command::OpenSession { .. } => Outcome::SessionOpen,
+                        Command::Write { mut txn, .. } | Command::WriteAfter { mut txn, .. } => {
+                            apply(group, txn.success.remove(0)).map_or_else(|rejection| rejection, done)
+                        }
+                        other => panic!("unexpected proposal: {other:?}"),
+                    };
+                    self.respond_to_proposal(call, Ok(&outcome));
                 }
                 _ => {}
             }

@@ -127,7 +127,8 @@ pub(super) fn to_result(result: OpResult) -> v1::OpResult {
         | OpResult::Expire { .. }
         | OpResult::Restore { .. }
         | OpResult::Etcd(_)
-        | OpResult::LeasesEnded { .. } => {
+        | OpResult::LeasesEnded { .. }
+        | OpResult::LeasesEndedAt { .. } => {
             return v1::OpResult::default();
         }
     };

@@ -2,7 +2,7 @@
 //! keys is attached to it, and deletes those keys once the lease has expired or been revoked (LEASE-6).
 //!
 //! Normally, the node that ends a lease tells its adopters ([`super::endings`]). The periodic check in this module
-//! covers a node that failed meanwhile, leases that a split has copied, and clusters below format level 5.
+//! covers an end that waits for another adopter, leases that a split has copied, and clusters below format level 5.
 
 use super::expiry::{expire_due, expiring};
 use super::{LeaseService, PROPOSAL_TIMEOUT};

@@ -53,6 +53,6 @@ async fn end_all(router: &Router, first_seen: &mut BTreeMap<u64, Instant>) -> Re
             }
         }
         // The next pass repeats a batch that fails.
-        join_all(batches.iter().map(|(ending, leases)| router.end_leases(leases, ending, deadline))).await;
+        join_all(batches.iter().map(|(ending, leases)| router.complete_ends(leases, ending, deadline))).await;
     }
 }

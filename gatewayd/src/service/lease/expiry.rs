@@ -1,6 +1,6 @@
 //! Proposes the expiry of keys and leases in the partitions that this node leads.
 
-use super::{LeaseService, PROPOSAL_TIMEOUT, adopted, endings};
+use super::{LeaseService, PROPOSAL_TIMEOUT, adopted, endings, narrowing};
 use crate::router::{PartitionRef, Router};
 use futures::future::join_all;
 use mareedb_ipc::wire::stable::command::{Op, OpResult, WATCH_LEVEL};
@@ -69,6 +69,9 @@ pub(crate) async fn expire_due(router: &Router, part: &PartitionRef) {
     loop {
         let (entries, share) = if part.group.is_etcd() { router.share_lease_history(wanted) } else { (1, None) };
         let op = match share {
+            Some(history_bytes_max) if entries > 1 => {
+                Op::Etcd(Box::new(EtcdRequest::ExpireWithinShare { history_bytes_max }))
+            }
             Some(history_bytes_max) => Op::Etcd(Box::new(EtcdRequest::ExpireWithin { history_bytes_max })),
             None => Op::ExpireDue,
         };
@@ -89,7 +92,8 @@ pub(crate) async fn run_expiry(service: Arc<LeaseService>) {
     let expired = Notify::new();
     let [native, etcd] = [false, true].map(|is_etcd| poll_expiries(&service.router, is_etcd, &expired));
     let endings = endings::run_endings(&service.router, &expired, POLL_INTERVAL);
-    tokio::join!(biased; native, etcd, endings, adopted::run_adopted_expiry(&service, POLL_INTERVAL));
+    let adopted = adopted::run_adopted_expiry(&service, POLL_INTERVAL);
+    tokio::join!(biased; native, etcd, endings, adopted, narrowing::run_narrowing(&service.router));
 }
 
 /// Estimates when a partition's last entry was written, which may be up to one poll before this node noticed it.
@@ -181,7 +185,11 @@ mod tests {
                     panic!("{command:?}")
                 };
                 let history_bytes_max = (1 << 29) / entries as u64;
-                assert_eq!(txn.etcd(), Some(&EtcdRequest::ExpireWithin { history_bytes_max }));
+                let expected = match entries {
+                    1 => EtcdRequest::ExpireWithin { history_bytes_max },
+                    _ => EtcdRequest::ExpireWithinShare { history_bytes_max },
+                };
+                assert_eq!(txn.etcd(), Some(&expected));
                 let results = vec![OpResult::Expire { more: true }];
                 let outcome = Outcome::Done(TxnResult { succeeded: true, revision: Revision(1), results });
                 node.respond_to_proposal(call, Ok(&outcome));

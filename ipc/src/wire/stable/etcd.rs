@@ -67,6 +67,12 @@ pub enum EtcdRequest {
         /// The limit for the [`history_bytes`] of a lease's keys.
         history_bytes_max: u64,
     },
+    /// Like `ExpireWithin`, for concurrent entries that have divided the space. A lease that exceeds this share stays
+    /// due, and the result reports no more work, so that the next entry can offer it all of the space. Since level 5.
+    ExpireWithinShare {
+        /// The limit for the [`history_bytes`] of a lease's keys.
+        history_bytes_max: u64,
+    },
 }
 
 /// Estimates the size of the tombstones, the change and the old version that deleting a key writes. Outcomes depend on

@@ -7,6 +7,12 @@ use crate::wire::Revision;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+/// The time after which a [`LeaseStep::Share`] no longer permits an adoption, and for which an adopter remembers an
+/// ended lease. Both are measured in revisions, which follow real time, so no adoption can outlast that memory.
+pub const ADOPTION_MS: u64 = 10_000;
+/// Maximum number of separate ranges that are recorded for a lease. Every renewal rewrites them.
+pub const ADOPTER_RANGES_MAX: usize = 16;
+
 /// A step in the life of shared leases. Each step is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseStep {
@@ -38,6 +44,25 @@ pub enum LeaseStep {
         /// The revision of this step in the first partition, or `None` if this is that step.
         ended_at: Option<Revision>,
     },
+    /// Removes ended leases from the first partition, once their keys are gone everywhere.
+    Forget {
+        /// The lease ids.
+        leases: Vec<u64>,
+    },
+    /// Undoes the adoption of those leases that have no keys in this partition, unless it is recent.
+    Release {
+        /// The lease ids.
+        leases: Vec<u64>,
+    },
+    /// Removes a range from the adopters of leases that it has released, unless it may have adopted them again.
+    Narrow {
+        /// The lease ids.
+        leases: Vec<u64>,
+        /// The start and end of the range.
+        range: (Bytes, Bytes),
+        /// The revision of the [`LeaseStep::Release`].
+        released_at: Revision,
+    },
 }
 
 /// The reason why a lease is ending.
@@ -49,15 +74,22 @@ pub enum Ending {
     RevokedBy(String),
 }
 
-/// A lease that has not ended, as the first partition knows it.
+/// A lease that may have keys, as the first partition knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedLease {
     /// The lease id.
     pub id: u64,
     /// The end of the first partition's own range, or empty if it holds all keys.
     pub first_end: Bytes,
-    /// The sorted ranges beyond the first partition in which the lease may have keys.
+    /// The sorted ranges in which the lease may have keys. They include the first partition only once it has ended.
     pub adopters: Vec<(Bytes, Bytes)>,
     /// Set if the lease accepts no more renewals, and ends as soon as its adopters have closed it.
     pub ending: Option<Ending>,
+}
+
+impl SharedLease {
+    /// Returns whether the lease has ended, so that only the removal of its keys remains.
+    pub fn has_ended(&self) -> bool {
+        self.adopters.first().is_some_and(|(start, _)| start.is_empty())
+    }
 }

@@ -380,11 +380,18 @@ pub enum OpResult {
     },
     /// The result of `Etcd`. Since level 4.
     Etcd(EtcdResult),
-    /// The result of [`LeaseStep::End`]. Since level 5.
+    /// The result of [`LeaseStep::End`] or [`LeaseStep::Release`] in an adopter. Since level 5.
     LeasesEnded {
-        /// The leases that this entry ended. An earlier one has ended the others.
+        /// The leases whose adoption is over.
         leases: Vec<u64>,
-        /// Whether keys remain, which `ExpireDue` removes.
+        /// Whether keys remain, so that the step must be repeated.
+        more: bool,
+    },
+    /// The result of [`LeaseStep::End`] in the first partition. Since level 5.
+    LeasesEndedAt {
+        /// The leases that are not forgotten yet, each with the revision at which it has ended.
+        leases: Vec<(u64, Revision)>,
+        /// Whether keys remain, so that the step must be repeated.
         more: bool,
     },
 }

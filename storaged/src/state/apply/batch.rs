@@ -269,7 +269,8 @@ impl<'a> Batch<'a> {
             writes.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         }
         if self.state.chain.is_some() {
-            self.new_leaves.add_writes(writes.iter().map(|it| Write { key: &it.key, value: it.value.as_deref() }));
+            let last = writes.iter().filter(|write| write.interim.is_none());
+            self.new_leaves.add_writes(last.map(|it| Write { key: &it.key, value: it.value.as_deref() }));
         }
         self.list_changes(&writes);
         self.written.writes = writes;
@@ -289,8 +290,9 @@ impl<'a> Batch<'a> {
             // Restored keys are not reported to watches.
             if self.state.clock > self.state.extension.changes_since {
                 for write in writes {
-                    self.bytes += (write.key.len() + self.user.len()) as u64;
-                    self.change_list.add(self.state.clock, &write.key, write.kind(), &self.user);
+                    let interim = write.interim.as_deref().map(|(number, version)| (*number, &version[..]));
+                    self.bytes += (write.key.len() + self.user.len() + interim.map_or(0, |it| it.1.len())) as u64;
+                    self.change_list.add((self.state.clock, write.kind(), &self.user, &write.key, interim));
                 }
             }
         }

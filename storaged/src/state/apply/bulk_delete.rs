@@ -24,7 +24,7 @@ pub(super) struct BulkDelete {
     prefix_bytes: usize,
     cause: Cause,
     /// The number of the entry's other writes that precede it.
-    pub(super) position: usize,
+    position: usize,
 }
 
 /// Schedules the deletion of the keys in `[start, end)` that the entry has not written.
@@ -105,7 +105,8 @@ pub(super) fn commit(batch: &mut Batch) -> Result<(), StoreError> {
 
 /// Adds all writes of the entry to its leaf, which needs them in key order.
 fn add_to_chain(batch: &mut Batch, ranges: &[BulkDelete], writes: &[KeyWrite]) -> Result<(), StoreError> {
-    let (mut ranges, mut writes) = (Vec::from_iter(ranges), Vec::from_iter(writes));
+    let (mut ranges, mut writes) =
+        (Vec::from_iter(ranges), Vec::from_iter(writes.iter().filter(|it| it.interim.is_none())));
     ranges.sort_by_key(|range| &range.from);
     writes.sort_by_key(|write| &write.key);
     let (mut writes, mut last) = (writes.into_iter().peekable(), Bytes::new());

@@ -7,7 +7,7 @@
 use super::batch::Batch;
 use super::txn::Abort;
 use super::write::{self, Cause};
-use super::{ApplyContext, bulk_delete, shared_leases};
+use super::{ApplyContext, bulk_delete, expiry_targets, shared_leases};
 use crate::state::error::StoreError;
 use crate::state::keys::{self, Due};
 use crate::state::read::stored::Stored;
@@ -93,6 +93,7 @@ pub(in crate::state) fn lease_end_ms(state: &StateRecord, lease: &Lease) -> u64 
 /// LEASE-2: a leader change does not reset the deadlines of leases.
 pub(super) fn on_new_leader(batch: &mut Batch) -> Result<(), StoreError> {
     record_interruption(&mut batch.state);
+    shared_leases::drop_inherited(batch)?;
     planted!(LeasesBeginAnew => {
         for (key, lease) in batch.range(b"l".to_vec(), after_prefix(b"l"), usize::MAX)? {
             let mut lease: Lease = records::read(&lease)?;
@@ -121,7 +122,7 @@ pub(crate) fn remaining_ms(state: &StateRecord, due_ms: u64, clock_ms: u64) -> u
 pub(super) fn live_lease(batch: &Batch, id: u64) -> Result<Option<Lease>, StoreError> {
     let lease = batch.read::<Lease>(&keys::lease(id))?;
     planted!(EndingRenewed => return Ok(lease));
-    Ok(lease.filter(|lease| lease.has_expired.is_none() && lease.closed_at().is_none()))
+    Ok(lease.filter(Lease::is_live))
 }
 
 /// Returns whether new keys may attach to a lease. A partition that has inherited it in a split must adopt it first,
@@ -202,7 +203,7 @@ fn check_lease_limit(batch: &Batch) -> Result<(), Abort> {
 /// Adopts a lease owned by the first partition.
 pub(super) fn adopt(batch: &mut Batch, id: u64) -> Result<OpResult, Abort> {
     match batch.read::<Lease>(&keys::lease(id))? {
-        Some(lease) if lease.has_expired.is_some() || lease.closed_at().is_some() => {
+        Some(lease) if !lease.is_live() => {
             return Err(Abort::Rejected(Outcome::LeaseUnknown { lease: id }));
         }
         Some(inherited) if batch.state.uses_tickets() => unschedule_check(batch, id, &inherited),
@@ -269,7 +270,7 @@ pub(super) fn add_lease(
     let knows_adopters = state.level >= TICKET_LEVEL
         && state.etcd.is_none()
         && !(state.extension.is_restoring() && state.partition.range.is_some());
-    let sharing = knows_adopters.then(|| Sharing::Live(Adopters::default()));
+    let sharing = knows_adopters.then(|| Sharing::Live(Revision(0), Adopters::default()));
     let unix_ms = context.unix_ms + remaining_ms;
     let lease = Lease { ttl_ms, due_ms, unix_ms, check_ms: due_ms, has_expired: None, user, sharing };
     batch.put(keys::lease(id), &lease)?;
@@ -306,7 +307,7 @@ pub(super) fn revoke(batch: &mut Batch, id: u64) -> Result<OpResult, Abort> {
 
 /// Expires a key and performs its `on_expiry` put. Returns `false` if this must be deferred to the next entry.
 ///
-/// `ended_at` is the revision at which the key's lease ended, if it was shared with other partitions.
+/// `ended_at` is the revision at which the key's lease ended, if other entries may have followed that.
 fn expire_key(
     batch: &mut Batch,
     key: &[u8],
@@ -321,6 +322,7 @@ fn expire_key(
         return Ok(true);
     }
     let version = write::current(batch, key)?;
+    let written_at = version.as_ref().map(|version| version.modified).unwrap_or_default();
     let parts = version.and_then(|version| version.value.zip(version.expiry));
     let Some((value, expiry)) = parts.filter(|(_, expiry)| matches_expiry(expiry)) else {
         // The `on_expiry` put of another key has just overwritten this one.
@@ -330,9 +332,9 @@ fn expire_key(
     // same target would need one entry each.
     let mut expiry_put = expiry.on_expiry.filter(|put| !batch.written.put_on_expiry.contains(&put.key));
     planted!(OnExpiryOverwrites => let ended_at = None);
-    // LEASE-9: the same holds if the target was written after the lease had ended, perhaps by the holder's successor.
+    // LEASE-9: the same holds if the target was changed after the lease had ended, perhaps by the holder's successor.
     if let Some((put, ended_at)) = expiry_put.as_ref().zip(ended_at)
-        && write::current(batch, &put.key)?.is_some_and(|target| target.modified > ended_at)
+        && expiry_targets::is_changed_after(batch, &put.key, ended_at)?
     {
         expiry_put = None;
     }
@@ -341,6 +343,7 @@ fn expire_key(
     }
     if expiry_put.as_ref().is_none_or(|put| put.key != key) {
         write::delete(batch, &Bytes::copy_from_slice(key), cause)?;
+        expiry_targets::on_deleted(batch, key, written_at)?;
     }
     if let Some(put) = expiry_put {
         write::put(batch, &put.key, &put.value.unwrap_or(value), None, cause)?;
@@ -354,7 +357,7 @@ fn expire_key(
 /// Removes an expired or revoked lease and its keys. Returns `false` if keys remain for the next entry.
 pub(super) fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, StoreError> {
     let cause = if lease.has_expired == Some(true) { Cause::Expiry } else { Cause::Request };
-    let ended_at = if let Some(Sharing::Ended(at)) = lease.sharing { Some(at) } else { None };
+    let ended_at = lease.ended_at();
     unschedule_check(batch, id, &lease);
     let mut from = keys::leased(id, b"");
     let to = after_prefix(&from);
@@ -368,6 +371,10 @@ pub(super) fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Resu
             let key =
                 keys::parse_leased(pair).ok_or_else(|| StoreError::Damaged("invalid key in the lease index".into()))?;
             if !expire_key(batch, key, (cause, ended_at), |expiry| expiry.lease == id)? {
+                if ended_at.is_none() && batch.state.level >= TICKET_LEVEL && batch.state.etcd.is_none() {
+                    expiry_targets::track(batch, id)?;
+                    lease.sharing = Some(Sharing::Ended(batch.state.clock));
+                }
                 lease.check_ms = lease.check_ms.min(batch.state.extension.clock_ms);
                 add_due(batch, lease.check_ms, Due::Lease(id));
                 batch.put(keys::lease(id), &lease)?;
@@ -404,6 +411,16 @@ pub(super) fn history_fits(batch: &Batch, id: u64, bytes_max: Option<u64>) -> Re
     Ok(bytes <= bytes_max)
 }
 
+/// Returns whether a lease is due to expire, but the history of its keys exceeds the limit.
+fn lacks_space(batch: &Batch, id: u64, bytes_max: Option<u64>) -> Result<bool, StoreError> {
+    let is_overdue = |lease: Lease| {
+        lease.has_expired.is_none() && lease_end_ms(&batch.state, &lease) <= batch.state.extension.clock_ms
+    };
+    Ok(bytes_max.is_some()
+        && batch.read(&keys::lease(id))?.is_some_and(is_overdue)
+        && !history_fits(batch, id, bytes_max)?)
+}
+
 /// Checks a lease whose `x` pair is due. Returns `false` if the next entry must check it again.
 fn check_lease(batch: &mut Batch, id: u64, history_bytes_max: Option<u64>) -> Result<bool, StoreError> {
     let Some(mut lease) = batch.read::<Lease>(&keys::lease(id))? else {
@@ -418,8 +435,7 @@ fn check_lease(batch: &mut Batch, id: u64, history_bytes_max: Option<u64>) -> Re
     }
     // LEASE-1
     let mut end_ms = lease_end_ms(&batch.state, &lease);
-    let is_overdue = lease.has_expired.is_none() && end_ms <= batch.state.extension.clock_ms;
-    if is_overdue && !history_fits(batch, id, history_bytes_max)? {
+    if lacks_space(batch, id, history_bytes_max)? {
         tracing::warn!(
             lease = format_args!("{id:x}"),
             "an etcd lease cannot expire yet: a member has too little disk space for the history of its keys; grow the \
@@ -444,8 +460,12 @@ fn check_lease(batch: &mut Batch, id: u64, history_bytes_max: Option<u64>) -> Re
 }
 
 /// Expires the keys and leases that are due, up to the limits for one entry. An etcd lease whose keys need more
-/// history than `history_bytes_max` stays alive.
-pub(super) fn expire_due(batch: &mut Batch, history_bytes_max: Option<u64>) -> Result<OpResult, StoreError> {
+/// history than `history_bytes_max` stays alive. If that limit `is_share` of the space, the lease also stays due.
+pub(super) fn expire_due(
+    batch: &mut Batch,
+    history_bytes_max: Option<u64>,
+    is_share: bool,
+) -> Result<OpResult, StoreError> {
     let state = &batch.state.extension;
     let now_ms = state.clock_ms;
     if state.due_pairs == 0 || state.due_ms > now_ms {
@@ -460,6 +480,7 @@ pub(super) fn expire_due(batch: &mut Batch, history_bytes_max: Option<u64>) -> R
     let pairs = batch.range(keys::due_from(state.due_ms), to, checks_max + 1)?;
     // Any `x` pair added below may lower this value again.
     batch.state.extension.due_ms = next_ms;
+    let mut needs_all_space = false;
     for (number, (pair, _)) in pairs.iter().enumerate() {
         let (at_ms, target) =
             keys::parse_due(pair).ok_or_else(|| StoreError::Damaged("invalid key in the expiry index".into()))?;
@@ -467,6 +488,10 @@ pub(super) fn expire_due(batch: &mut Batch, history_bytes_max: Option<u64>) -> R
             _ if at_ms > now_ms || number == checks_max || batch.written.is_full() => false,
             _ if ends_one && !batch.written.is_empty() => false,
             Due::Key(key) => expire_key(batch, key, (Cause::Expiry, None), |it| (it.lease, it.due_ms) == (0, at_ms))?,
+            Due::Lease(id) if is_share => {
+                needs_all_space = lacks_space(batch, id, history_bytes_max)?;
+                !needs_all_space && check_lease(batch, id, None)?
+            }
             Due::Lease(id) => check_lease(batch, id, history_bytes_max)?,
         };
         if !is_done {
@@ -476,5 +501,5 @@ pub(super) fn expire_due(batch: &mut Batch, history_bytes_max: Option<u64>) -> R
     }
     let state = &mut batch.state.extension;
     state.due_ms = state.due_ms.min(next_ms);
-    Ok(OpResult::Expire { more: state.due_ms <= now_ms })
+    Ok(OpResult::Expire { more: state.due_ms <= now_ms && !needs_all_space })
 }

@@ -13,6 +13,7 @@ mod dedup;
 pub(super) mod elections;
 pub(super) mod etcd;
 pub(super) mod expiry;
+pub(super) mod expiry_targets;
 mod restore;
 mod retained_prefixes;
 mod revision;

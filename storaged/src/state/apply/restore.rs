@@ -198,7 +198,9 @@ fn invalid_item(item: &Item, above: Revision, has_lease: bool) -> Option<String>
 fn is_native_result(outcome: &[u8]) -> bool {
     let Ok(Outcome::Done(done)) = records::read(outcome) else { return false };
     planted!(EtcdResultRestored => return true);
-    !done.results.iter().any(|result| matches!(result, OpResult::Etcd(_) | OpResult::LeasesEnded { .. }))
+    !done.results.iter().any(|result| {
+        matches!(result, OpResult::Etcd(_) | OpResult::LeasesEnded { .. } | OpResult::LeasesEndedAt { .. })
+    })
 }
 
 /// Returns whether the etcd key space can contain a record. Its first write has revision 2.

@@ -1,10 +1,12 @@
 //! Leases whose keys lie in several partitions (ADR 58).
 //!
 //! The first partition records which ranges adopt a lease. When the lease expires or is revoked, it is closed there and
-//! then in each adopter. Only after that does any partition remove its keys (LEASE-8).
+//! then in each adopter. Only after that does any partition remove its keys (LEASE-8). The first partition forgets the
+//! lease when they are all gone (LEASE-11).
 
 use super::batch::Batch;
 use super::expiry::{self, add_due, live_lease, unschedule_check};
+use super::expiry_targets;
 use super::txn::Abort;
 use crate::state::error::StoreError;
 use crate::state::keys::{self, Due};
@@ -14,17 +16,15 @@ use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{OpResult, Outcome};
 use mareedb_ipc::wire::stable::partition::BOUNDARY_BYTES_MAX;
-use mareedb_ipc::wire::stable::shared_lease::{Ending, LeaseStep};
+use mareedb_ipc::wire::stable::shared_lease::{ADOPTION_MS, Ending, LeaseStep};
 use mareedb_planted::planted;
+use std::ops::Bound;
 
 /// The time of the `x` pair of a lease that waits for its adopters. The pair never becomes due, and serves as an index.
 pub(in crate::state) const ENDING_MS: u64 = NEVER - 1;
-/// The time after which a `Share` step no longer permits an adoption, and for which an adopter remembers an ended
-/// lease. Both are measured in revisions, which follow real time, so no adoption can outlast that memory.
-const ADOPTION_MS: u64 = 10_000;
 
-fn is_long_ago(at: Revision, batch: &Batch) -> bool {
-    batch.state.clock.unix_ms() > at.unix_ms() + ADOPTION_MS
+fn is_long_ago(at: Revision, now: Revision) -> bool {
+    now.unix_ms() > at.unix_ms() + ADOPTION_MS
 }
 
 fn unknown(lease: u64) -> Abort {
@@ -32,32 +32,80 @@ fn unknown(lease: u64) -> Abort {
 }
 
 pub(super) fn run(batch: &mut Batch, step: &LeaseStep) -> Result<OpResult, Abort> {
+    let now = batch.state.clock;
+    let Some(own) = batch.state.partition.range.clone().filter(|_| batch.state.uses_tickets()) else {
+        return Err(Abort::Rejected(Outcome::Unsupported));
+    };
     match (step, batch.state.partition.owns_leases()) {
-        _ if !batch.state.uses_tickets() => return Err(Abort::Rejected(Outcome::Unsupported)),
         (LeaseStep::Share { lease: id, range }, true) => {
             let lease = live_lease(batch, *id)?.ok_or_else(|| unknown(*id))?;
-            add_adopter(batch, *id, lease, range.clone())?;
+            let mut adopters = recorded_adopters(&lease, &own.end);
+            adopters.add(range.clone());
+            batch.put(keys::lease(*id), &Lease { sharing: Some(Sharing::Live(now, adopters)), ..lease })?;
         }
-        (LeaseStep::Adopt { lease, shared_at }, false) => {
-            planted!(LateAdoption => return expiry::adopt(batch, *lease));
-            if is_long_ago(*shared_at, batch) {
-                return Err(unknown(*lease));
+        (LeaseStep::Adopt { lease: id, shared_at }, false) => {
+            planted!(LateAdoption => return expiry::adopt(batch, *id));
+            if is_long_ago(*shared_at, now) {
+                return Err(unknown(*id));
             }
-            return expiry::adopt(batch, *lease);
+            expiry::adopt(batch, *id)?;
+            let sharing = Some(Sharing::Live(*shared_at, Adopters::default()));
+            batch.put(keys::lease(*id), &Lease { sharing, ..expiry::ADOPTED })?;
         }
         (LeaseStep::Close { leases }, false) => leases.iter().try_for_each(|id| close(batch, *id))?,
         (LeaseStep::End { leases, has_expired, ended_at }, owns_leases) if owns_leases == ended_at.is_none() => {
-            return Ok(end(batch, leases, *has_expired, *ended_at)?);
+            return Ok(end(batch, leases, *has_expired, *ended_at, &own.end)?);
+        }
+        (LeaseStep::Forget { leases }, true) => leases.iter().try_for_each(|id| forget(batch, *id))?,
+        (LeaseStep::Release { leases }, false) => return Ok(release(batch, leases, &own.start, &own.end)?),
+        (LeaseStep::Narrow { leases, range, released_at }, true) => {
+            leases.iter().try_for_each(|id| narrow(batch, *id, range, *released_at, &own.end))?
         }
         _ => return Err(Abort::Rejected(Outcome::Unsupported)),
     }
     Ok(OpResult::Done)
 }
 
-fn add_adopter(batch: &mut Batch, id: u64, mut lease: Lease, range: (Bytes, Bytes)) -> Result<(), StoreError> {
-    if let Some(Sharing::Live(adopters) | Sharing::Ending(_, adopters, _)) = &mut lease.sharing {
-        adopters.add(range);
-        batch.put(keys::lease(id), &lease)?;
+/// Removes the record of a lease, if there is one.
+fn erase(batch: &mut Batch, id: u64) -> Result<(), StoreError> {
+    let key = keys::lease(id);
+    batch.get(&key)?.map_or(Ok(()), |raw| expiry::erase_lease(batch, &key, &raw))
+}
+
+/// Undoes the adoption of the leases that have no keys in `[start, end)`. A recent one stays, because the write that
+/// needs it may still be in flight.
+fn release(batch: &mut Batch, ids: &[u64], start: &[u8], end: &[u8]) -> Result<OpResult, StoreError> {
+    let (mut leases, now) = (Vec::new(), batch.state.clock);
+    for &id in ids {
+        let lease = batch.read::<Lease>(&keys::lease(id))?;
+        let to =
+            if end.is_empty() { after_prefix(&keys::leased(id, b"")) } else { Bound::Excluded(keys::leased(id, end)) };
+        if lease.is_none_or(|lease| lease.is_live() && is_long_ago(lease.shared_at(), now))
+            && batch.range(keys::leased(id, start), to, 1)?.is_empty()
+        {
+            erase(batch, id)?;
+            leases.push(id);
+        }
+    }
+    Ok(OpResult::LeasesEnded { leases, more: false })
+}
+
+/// Removes a range from the adopters of a live lease.
+fn narrow(
+    batch: &mut Batch,
+    id: u64,
+    range: &(Bytes, Bytes),
+    released_at: Revision,
+    first_end: &Bytes,
+) -> Result<(), StoreError> {
+    let Some(lease) = live_lease(batch, id)? else { return Ok(()) };
+    // LEASE-10: no `Share` so far can permit an adoption after the release, and a later one adds the range again.
+    let is_final = is_long_ago(lease.shared_at(), released_at);
+    planted!(AdopterDroppedEarly => let is_final = true);
+    if is_final {
+        let mut adopters = recorded_adopters(&lease, first_end);
+        adopters.remove(range);
+        batch.put(keys::lease(id), &Lease { sharing: Some(Sharing::Live(lease.shared_at(), adopters)), ..lease })?;
     }
     Ok(())
 }
@@ -71,13 +119,25 @@ fn locator(key: &[u8]) -> Bytes {
 pub(super) fn on_key_moved(batch: &mut Batch, id: u64, key: &[u8]) -> Result<(), StoreError> {
     if batch.state.uses_tickets()
         && batch.state.partition.owns_leases()
-        && let Some(lease) = batch.read::<Lease>(&keys::lease(id))?
+        && let Some(mut lease) = batch.read::<Lease>(&keys::lease(id))?
+        && let Some(Sharing::Live(_, adopters) | Sharing::Ending(_, adopters, _)) = &mut lease.sharing
     {
         let start = locator(key);
         let end = [&start[..], &[0]].concat().into();
-        add_adopter(batch, id, lease, (start, end))?;
+        adopters.add((start, end));
+        batch.put(keys::lease(id), &lease)?;
     }
     Ok(())
+}
+
+/// Returns the adopters that the first partition has recorded, or else all keys from its end on.
+fn recorded_adopters(lease: &Lease, first_end: &Bytes) -> Adopters {
+    match &lease.sharing {
+        Some(Sharing::Live(_, adopters) | Sharing::Ending(_, adopters, _) | Sharing::Removing(_, adopters, _)) => {
+            adopters.clone()
+        }
+        _ => Adopters(vec![(first_end.clone(), Bytes::new())]),
+    }
 }
 
 /// Returns the ranges beyond `first_end`, the end of the first partition, in which a lease may have keys. `first_pair`
@@ -85,13 +145,12 @@ pub(super) fn on_key_moved(batch: &mut Batch, id: u64, key: &[u8]) -> Result<(),
 pub(in crate::state) fn adopters_of(
     (id, lease): (u64, &Lease),
     first_end: &Bytes,
-    first_pair: impl FnOnce(Vec<u8>, std::ops::Bound<Vec<u8>>) -> Result<Option<Vec<u8>>, StoreError>,
+    first_pair: impl FnOnce(Vec<u8>, Bound<Vec<u8>>) -> Result<Option<Vec<u8>>, StoreError>,
 ) -> Result<Adopters, StoreError> {
-    let mut adopters = match &lease.sharing {
-        _ if first_end.is_empty() => return Ok(Adopters::default()),
-        Some(Sharing::Live(adopters) | Sharing::Ending(_, adopters, _)) => adopters.clone(),
-        _ => return Ok(Adopters(vec![(first_end.clone(), Bytes::new())])),
-    };
+    if first_end.is_empty() {
+        return Ok(Adopters::default());
+    }
+    let mut adopters = recorded_adopters(lease, first_end);
     // The sweep after a split may not have reached all of the lease's keys yet.
     let unswept = first_pair(keys::leased(id, first_end), after_prefix(&keys::leased(id, b"")))?;
     if let Some(key) = unswept.as_deref().and_then(keys::parse_leased) {
@@ -100,20 +159,24 @@ pub(in crate::state) fn adopters_of(
     Ok(adopters)
 }
 
+fn first_pair(batch: &Batch, from: Vec<u8>, to: Bound<Vec<u8>>) -> Result<Option<Vec<u8>>, StoreError> {
+    Ok(batch.range(from, to, 1)?.pop().map(|(key, _)| key))
+}
+
 /// Closes a live lease in the first partition if it has adopters. Returns `false` if it can end immediately instead.
 pub(super) fn begin_ending(batch: &mut Batch, id: u64, lease: &Lease, ending: Ending) -> Result<bool, StoreError> {
     let partition = &batch.state.partition;
     let Some(range) = partition.range.as_ref().filter(|_| batch.state.uses_tickets() && partition.owns_leases()) else {
         return Ok(false);
     };
-    let first_pair = |from, to| Ok(batch.range(from, to, 1)?.pop().map(|(key, _)| key));
-    let adopters = adopters_of((id, lease), &range.end, first_pair)?;
+    let adopters = adopters_of((id, lease), &range.end, |from, to| first_pair(batch, from, to))?;
     planted!(AdoptersNotAwaited => return Ok(false));
     if adopters.0.is_empty() {
         return Ok(false);
     }
     unschedule_check(batch, id, lease);
     add_due(batch, ENDING_MS, Due::Lease(id));
+    expiry_targets::track(batch, id)?;
     let sharing = Some(Sharing::Ending(batch.state.clock, adopters, ending));
     batch.put(keys::lease(id), &Lease { check_ms: ENDING_MS, sharing, ..lease.clone() })?;
     Ok(true)
@@ -122,36 +185,76 @@ pub(super) fn begin_ending(batch: &mut Batch, id: u64, lease: &Lease, ending: En
 /// Closes a lease in an adopter. A lease that it does not have is recorded too, because its adoption may be in flight.
 fn close(batch: &mut Batch, id: u64) -> Result<(), StoreError> {
     match batch.read::<Lease>(&keys::lease(id))? {
-        Some(lease) if lease.has_expired.is_some() || lease.closed_at().is_some() => return Ok(()),
+        Some(lease) if !lease.is_live() => return Ok(()),
         Some(lease) => unschedule_check(batch, id, &lease),
         None => batch.state.extension.leases += 1,
     }
+    expiry_targets::track(batch, id)?;
     batch.put(keys::lease(id), &Lease { sharing: Some(Sharing::Closed(batch.state.clock)), ..expiry::ADOPTED })
 }
 
-/// Removes the keys of closed leases, as far as one entry may.
-fn end(batch: &mut Batch, ids: &[u64], has_expired: bool, ended_at: Option<Revision>) -> Result<OpResult, StoreError> {
+/// Removes the keys of closed or ended leases, as far as one entry may. `ended_at` is `None` in the first partition.
+fn end(
+    batch: &mut Batch,
+    ids: &[u64],
+    has_expired: bool,
+    ended_at: Option<Revision>,
+    own_end: &Bytes,
+) -> Result<OpResult, StoreError> {
     let (mut leases, mut more) = (Vec::new(), false);
-    let sharing = Some(Sharing::Ended(ended_at.unwrap_or(batch.state.clock)));
-    for id in ids {
-        if let Some(lease) = batch.read::<Lease>(&keys::lease(*id))?.filter(|lease| lease.closed_at().is_some()) {
-            let ended = Lease { has_expired: Some(has_expired), sharing: sharing.clone(), ..lease };
-            more |= !expiry::remove_lease(batch, *id, ended)?;
-            leases.push(*id);
+    for &id in ids {
+        let Some(mut lease) = batch.read::<Lease>(&keys::lease(id))?.filter(|lease| !lease.is_live()) else { continue };
+        if let (Some(Sharing::Ending(.., ending)), None) = (&lease.sharing, ended_at) {
+            let mut ranges = adopters_of((id, &lease), own_end, |from, to| first_pair(batch, from, to))?;
+            // A split may still move keys that this entry leaves behind.
+            ranges.add((Bytes::new(), own_end.clone()));
+            lease.sharing = Some(Sharing::Removing(batch.state.clock, ranges, ending.clone()));
+        } else if lease.closed_at().is_some() {
+            lease.sharing = ended_at.map(Sharing::Ended);
         }
+        lease.has_expired.get_or_insert(has_expired);
+        leases.extend(lease.ended_at().map(|at| (id, at)));
+        more |= !expiry::remove_lease(batch, id, lease)?;
     }
-    Ok(OpResult::LeasesEnded { leases, more })
+    Ok(match ended_at {
+        None => OpResult::LeasesEndedAt { leases, more },
+        Some(_) => OpResult::LeasesEnded { leases: leases.iter().map(|(id, _)| *id).collect(), more },
+    })
 }
 
-/// Keeps the record of an ended lease, whose keys are gone, while an adoption may still arrive. Returns `false` if the
-/// record can be removed.
+/// Keeps the record of an ended lease whose keys are gone from this partition: in the first one until it is told to
+/// forget it, and in another while an adoption may still arrive. Returns `false` if the record can be removed.
 pub(super) fn remember_ended(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, StoreError> {
-    let is_recent = matches!(lease.sharing, Some(Sharing::Ended(at)) if !is_long_ago(at, batch));
-    if !is_recent || batch.state.partition.owns_leases() {
-        return Ok(false);
-    }
-    lease.check_ms = batch.state.extension.clock_ms + ADOPTION_MS + 1_000;
+    planted!(AdoptersForgotten if batch.state.partition.owns_leases() => return Ok(false));
+    lease.check_ms = match (batch.state.partition.owns_leases(), lease.ended_at()) {
+        (true, _) if matches!(lease.sharing, Some(Sharing::Removing(..))) => ENDING_MS,
+        (false, Some(at)) if !is_long_ago(at, batch.state.clock) => {
+            batch.state.extension.clock_ms + ADOPTION_MS + 1_000
+        }
+        _ => return Ok(false),
+    };
     add_due(batch, lease.check_ms, Due::Lease(id));
     batch.put(keys::lease(id), &lease)?;
     Ok(true)
+}
+
+/// Removes the record of a lease that the first partition has ended, unless it still has keys here.
+fn forget(batch: &mut Batch, id: u64) -> Result<(), StoreError> {
+    match batch.read::<Lease>(&keys::lease(id))? {
+        Some(Lease { sharing: Some(Sharing::Removing(..)), check_ms: ENDING_MS, .. }) => erase(batch, id),
+        _ => Ok(()),
+    }
+}
+
+/// Removes the ended leases that a split has copied from the first partition.
+pub(super) fn drop_inherited(batch: &mut Batch) -> Result<(), StoreError> {
+    if !batch.state.uses_tickets() || batch.state.partition.owns_leases() || batch.state.partition.is_frozen() {
+        return Ok(());
+    }
+    for (pair, _) in batch.range(keys::due_from(ENDING_MS), after_prefix(b"x"), usize::MAX)? {
+        if let Some((_, Due::Lease(id))) = keys::parse_due(&pair) {
+            forget(batch, id)?;
+        }
+    }
+    Ok(())
 }

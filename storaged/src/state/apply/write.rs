@@ -3,7 +3,7 @@
 
 use super::batch::Batch;
 use super::bulk_delete::BulkDelete;
-use super::{expiry, retained_prefixes, shared_leases};
+use super::{expiry, expiry_targets, retained_prefixes, shared_leases};
 use crate::state::error::StoreError;
 use crate::state::keys;
 use crate::state::records::{self, Version, VersionRef};
@@ -45,15 +45,23 @@ pub(super) struct KeyWrite {
     cause: Cause,
     /// The change in the number of keys.
     pub(super) delta: i64,
+    /// Set if the entry changes this etcd key again, so that only watches see this write. It holds a number that is
+    /// unique in the entry, and the encoded version of a put.
+    pub(super) interim: Option<Box<(u32, Bytes)>>,
 }
 
 impl KeyWrite {
+    fn new(key: Bytes, value: Option<Bytes>, cause: Cause, delta: i64) -> KeyWrite {
+        KeyWrite { key, value, cause, delta, interim: None }
+    }
+
     pub(super) fn kind(&self) -> ChangeKind {
         ChangeKind { is_deletion: self.value.is_none(), is_expiry: self.cause == Cause::Expiry }
     }
 }
 
-/// The writes of one entry. Each key appears once, because a key has only one version per revision.
+/// The writes of one entry. Apart from interim writes, each key appears once, because a key has only one
+/// version per revision.
 #[derive(Default)]
 pub(super) struct WriteSet {
     limits: UnnamedLimits,
@@ -63,6 +71,8 @@ pub(super) struct WriteSet {
     pub(super) bulk: Vec<BulkDelete>,
     /// An index of the keys in `writes`. It is filled lazily, because most entries never query it.
     keys: BTreeSet<Bytes>,
+    /// The number of `writes` that `keys` covers.
+    indexed: usize,
     key_bytes: usize,
     superseded_bytes: usize,
     /// The keys written by the `on_expiry` puts of other keys.
@@ -81,17 +91,18 @@ impl WriteSet {
     }
 
     pub(super) fn contains(&mut self, key: &[u8]) -> bool {
-        let new = &self.writes[self.keys.len()..];
+        let new = &self.writes[std::mem::replace(&mut self.indexed, self.writes.len())..];
         self.keys.extend(new.iter().map(|write| write.key.clone()));
         self.keys.contains(key)
     }
 
-    /// Removes the record of a key's write, so that another can take its place.
-    fn withdraw(&mut self, key: &[u8]) -> Option<KeyWrite> {
-        let at = self.contains(key).then(|| self.writes.iter().rposition(|write| write.key == key))??;
-        self.keys.remove(key);
-        self.bulk.iter_mut().for_each(|range| range.position -= usize::from(range.position > at));
-        Some(self.writes.remove(at))
+    /// Marks a key's last write, which has written `version`, as an interim one. Returns its delta, which the next
+    /// write takes over.
+    fn make_interim(&mut self, key: &[u8], version: &Bytes) -> Option<i64> {
+        let at = self.writes.iter().rposition(|write| write.key == key)?;
+        let number = u32::try_from(at).expect("further deletes are bulk deletes");
+        self.writes[at].interim = Some(Box::new((number, version.clone())));
+        Some(std::mem::take(&mut self.writes[at].delta))
     }
 
     /// Returns whether the entry has reached its limit for deleting or expiring unnamed keys.
@@ -110,6 +121,7 @@ impl WriteSet {
         self.writes.clear();
         self.bulk.clear();
         self.keys.clear();
+        self.indexed = 0;
         self.put_on_expiry.clear();
         (self.key_bytes, self.superseded_bytes, self.scanned) = (0, 0, (0, 0));
     }
@@ -162,7 +174,7 @@ pub(super) fn put(
     if let Some((old, raw)) = old {
         supersede(batch, key, old, raw, revision)?;
     }
-    let write = KeyWrite { key: key.clone(), value: new.value.clone(), cause, delta: before.is_none().into() };
+    let write = KeyWrite::new(key.clone(), new.value.clone(), cause, before.is_none().into());
     retained_prefixes::record_change(batch, &write, old);
     set_current(batch, current, before.as_ref(), &new, write);
     Ok(())
@@ -170,7 +182,7 @@ pub(super) fn put(
 
 /// Writes a version from a backup unchanged. The key must not exist.
 pub(super) fn restore(batch: &mut Batch, key: &Bytes, version: &Version) {
-    let write = KeyWrite { key: key.clone(), value: version.value.clone(), cause: Cause::Request, delta: 1 };
+    let write = KeyWrite::new(key.clone(), version.value.clone(), Cause::Request, 1);
     set_current(batch, keys::current(key), None, version, write);
 }
 
@@ -199,7 +211,7 @@ pub(super) fn delete_version(batch: &mut Batch, key: &Bytes, raw: Bytes, cause: 
     let old = VersionRef::decode(&raw)?;
     let has_end_revision = supersede(batch, key, &old, &raw, revision)?;
     batch.replace(current, Some(&raw), None);
-    let write = KeyWrite { key: key.clone(), value: None, cause, delta: -1 };
+    let write = KeyWrite::new(key.clone(), None, cause, -1);
     retained_prefixes::record_change(batch, &write, Some((&old, &raw)));
     record_write(batch, write);
     if !has_end_revision {
@@ -225,14 +237,14 @@ fn add_deletion(batch: &mut Batch, key: &[u8], old: &VersionRef<'_>) {
     batch.add_history(history, deletion.encode());
 }
 
-/// Puts an etcd key that the entry has deleted. The key counts as created, and only the put is recorded.
+/// Puts an etcd key that the entry has deleted. The key counts as created.
 pub(super) fn put_deleted(
     batch: &mut Batch,
     key: &Bytes,
     value: &Bytes,
     expiry: Option<Box<Expiry>>,
 ) -> Result<(), StoreError> {
-    let (revision, earlier_delta) = (batch.state.clock, batch.written.withdraw(key).map_or(0, |it| it.delta));
+    let (revision, earlier_delta) = (batch.state.clock, batch.written.make_interim(key, &Bytes::new()).unwrap_or(0));
     // The new version will need this key in the history.
     let deletion = keys::history(key, revision);
     batch.withdraw_history(&[keys::garbage(revision, &deletion), deletion]);
@@ -241,16 +253,17 @@ pub(super) fn put_deleted(
     Ok(())
 }
 
-/// Deletes an etcd key whose current version is `raw`, which the entry may have put. Only the deletion is recorded.
+/// Deletes an etcd key whose current version is `raw`, which the entry may have put.
 pub(super) fn delete_any(batch: &mut Batch, key: &Bytes, raw: Bytes) -> Result<(), StoreError> {
     let version = VersionRef::decode(&raw)?;
-    let Some(put) = (version.modified == batch.state.clock).then(|| batch.written.withdraw(key)).flatten() else {
+    let is_own = version.modified == batch.state.clock;
+    let Some(delta) = is_own.then(|| batch.written.make_interim(key, &raw)).flatten() else {
         return delete_version(batch, key, raw, Cause::Request);
     };
     // No revision shows this version, so it does not enter the history. The one that it replaced is there already.
     release_version(batch, key, &version)?;
     batch.replace(keys::current(key), Some(&raw), None);
-    record_write(batch, KeyWrite { value: None, delta: put.delta - 1, ..put });
+    record_write(batch, KeyWrite::new(key.clone(), None, Cause::Request, delta - 1));
     add_deletion(batch, key, &version);
     Ok(())
 }
@@ -275,7 +288,7 @@ pub(super) fn remove_foreign(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Resu
 pub(super) fn erase(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
     release_version(batch, key, &VersionRef::decode(raw)?)?;
     batch.replace(keys::current(key), Some(raw), None);
-    record_write(batch, KeyWrite { key: Bytes::copy_from_slice(key), value: None, cause: Cause::Request, delta: -1 });
+    record_write(batch, KeyWrite::new(Bytes::copy_from_slice(key), None, Cause::Request, -1));
     Ok(())
 }
 
@@ -287,6 +300,7 @@ fn release_version(batch: &mut Batch, key: &[u8], old: &VersionRef<'_>) -> Resul
         left.ok_or_else(|| StoreError::Damaged("SM-5: the recorded data size is less than the actual size".into()))?;
     if let Some(expiry) = &old.expiry {
         expiry::detach(batch, key, expiry);
+        expiry_targets::untrack(batch, key, expiry)?;
     }
     Ok(())
 }

@@ -9,12 +9,13 @@ use super::events::{Carried, EventReader};
 use super::query::{self, View};
 use super::stored::Stored;
 use crate::state::error::StoreError;
-use crate::state::keys::{self, HistorySpace};
-use crate::state::records;
-use crate::state::records::change_list::{ListedChange, RetainedChange, decode_changes};
+use crate::state::keys::{self, HistorySpace, KEY_BYTES_MAX};
+use crate::state::records::change_list::{Interim, ListedChange, RetainedChange, decode_changes};
+use crate::state::records::{self, Version};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::stable::command::Item;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{Change, ChangeKind, ChangesPage, ChangesQuery, Detail, Position};
 use mareedb_planted::planted;
@@ -39,6 +40,12 @@ pub(crate) struct Bookmarks {
     pub(crate) replay: Mutex<Option<(Position, Carried)>>,
 }
 
+/// Returns the key of the position after an interim change. It differs from all keys by its length, because the key
+/// itself stands for its last change.
+fn interim_position((number, _): Interim<'_>) -> Bytes {
+    [&number.to_be_bytes()[..], &[0; KEY_BYTES_MAX]].concat().into()
+}
+
 /// A page of changes under construction.
 struct PageBuilder<'a> {
     view: &'a View,
@@ -47,6 +54,8 @@ struct PageBuilder<'a> {
     seqno: u64,
     /// Whether the scan has passed the key of the cursor.
     is_past_key: bool,
+    /// The key of the position after the page's last change.
+    last_key: Bytes,
     request: &'a ChangesQuery,
     bytes_max: usize,
     page: ChangesPage,
@@ -57,7 +66,7 @@ struct PageBuilder<'a> {
 }
 
 impl PageBuilder<'_> {
-    fn change(&mut self, (revision, kind, user, key): ListedChange<'_>) -> Result<Change, StoreError> {
+    fn change(&mut self, (revision, kind, user, key, interim): ListedChange<'_>) -> Result<Change, StoreError> {
         let mut change = Change {
             revision,
             key: Bytes::copy_from_slice(key),
@@ -70,7 +79,13 @@ impl PageBuilder<'_> {
             let load =
                 |stored: Option<Stored>| stored.map(|it| it.into_shared_item(&self.view.pin, !values)).transpose();
             if !kind.is_deletion {
-                change.item = load(self.events.written(&change.key, revision, self.seqno)?)?;
+                change.item = match interim {
+                    None => load(self.events.written(&change.key, revision, self.seqno)?)?,
+                    Some((_, version)) => {
+                        let item = Version::decode(&Bytes::copy_from_slice(version))?.into_item(key);
+                        item.map(|item| if values { item } else { Item { value: Bytes::new(), ..item } })
+                    }
+                };
             }
             // A native lock key can count as created although it existed (LEASE-7).
             let is_new =
@@ -84,7 +99,7 @@ impl PageBuilder<'_> {
 
     /// Processes the next change, or ends the page before it.
     fn push(&mut self, listed: ListedChange<'_>) -> Result<ControlFlow<()>, StoreError> {
-        let (revision, kind, _, key) = listed;
+        let (revision, kind, _, key, interim) = listed;
         // WATCH-4: this is the only place where a change is compared with the cursor.
         let after = &self.request.after;
         // The changes of an etcd revision are not in key order.
@@ -94,7 +109,8 @@ impl PageBuilder<'_> {
             after.is_before(revision, key)
         };
         if !is_new {
-            self.is_past_key = revision == after.revision && after.key.as_deref() == Some(key);
+            self.is_past_key = revision == after.revision
+                && after.key.as_deref() == interim.map(interim_position).as_deref().or(Some(key));
             return Ok(ControlFlow::Continue(()));
         }
         if revision > self.request.until {
@@ -113,13 +129,13 @@ impl PageBuilder<'_> {
         self.bytes += change.bytes();
         if self.bytes > self.bytes_max {
             let changes = &mut self.page.changes;
-            match (changes.first(), changes.last()) {
+            match changes.first() {
                 // Only a revision that is larger than a page is split.
-                (Some(first), Some(last)) if first.revision == revision => {
-                    let key = Some(last.key.clone());
+                Some(first) if first.revision == revision => {
+                    let key = Some(self.last_key.clone());
                     return Ok(self.end_at(Position { revision, key }));
                 }
-                (Some(_), _) => {
+                Some(_) => {
                     changes.retain(|change| change.revision < revision);
                     return Ok(self.end_at(before));
                 }
@@ -127,6 +143,7 @@ impl PageBuilder<'_> {
                 _ => self.page.previous_omitted = change.item.is_some() && change.previous.take().is_some(),
             }
         }
+        self.last_key = interim.map_or_else(|| change.key.clone(), interim_position);
         self.page.changes.push(change);
         Ok(ControlFlow::Continue(()))
     }
@@ -171,7 +188,7 @@ impl PageBuilder<'_> {
             let (revision, key) =
                 keys::parse_retained_change(&pair).ok_or_else(|| StoreError::Damaged("invalid change key".into()))?;
             let (kind, _, user) = records::read::<RetainedChange<'_>>(&value)?;
-            if self.push((revision, kind, user, key))?.is_break() {
+            if self.push((revision, kind, user, key, None))?.is_break() {
                 break;
             }
         }
@@ -221,6 +238,7 @@ pub(crate) fn page(
         events: EventReader::new(&view.pin, space, matches!(request.detail, Detail::Items { previous: true, .. })),
         seqno: 0,
         is_past_key: false,
+        last_key: Bytes::new(),
         request,
         bytes_max,
         page,
@@ -260,7 +278,7 @@ fn deleted_by(view: &View, key: &[u8], revision: Revision) -> Result<String, Sto
     };
     for change in decode_changes(&pair?.1) {
         // All changes of a revision have the same user.
-        let (at, _, user, _) = change?;
+        let (at, _, user, ..) = change?;
         if at == revision {
             return Ok(user.to_owned());
         }

@@ -161,7 +161,7 @@ fn changed_keys(pin: &Pin, start: &[u8], end: &[u8], at: ReadPoint) -> Result<Op
             return Ok(None);
         }
         for change in decode_changes(&list) {
-            let (revision, _, _, key) = change?;
+            let (revision, _, _, key, _) = change?;
             if revision > at.revision && start <= key && (end.is_empty() || key < end) {
                 found.insert(key.to_vec());
             }

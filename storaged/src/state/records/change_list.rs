@@ -11,8 +11,12 @@ const PAIR_BYTES: usize = if cfg!(test) { 40 } else { 4 << 10 };
 /// The value of a `b` pair: the kind of the change, the revision of the version that it has superseded, and its user.
 pub(crate) type RetainedChange<'a> = (ChangeKind, Option<Revision>, &'a str);
 
-/// A change in a `c` pair: its revision, kind, user and key.
-pub(crate) type ListedChange<'a> = (Revision, ChangeKind, &'a str, &'a [u8]);
+/// What a `c` pair adds to a change that is not the last of its etcd key in its revision: a number that is unique among
+/// those of the revision, and the encoded version that a put has written, which is not in the history.
+pub(crate) type Interim<'a> = (u32, &'a [u8]);
+
+/// A change in a `c` pair: its revision, kind, user and key, and whether it is an interim change.
+pub(crate) type ListedChange<'a> = (Revision, ChangeKind, &'a str, &'a [u8], Option<Interim<'a>>);
 
 /// A builder that encodes the changes of a batch into `c` pairs.
 pub(crate) struct ChangeList {
@@ -31,8 +35,14 @@ impl ChangeList {
     }
 
     /// Adds a change. Changes must be added in the order in which watches report them.
-    pub(crate) fn add(&mut self, revision: Revision, key: &[u8], kind: ChangeKind, user: &str) {
-        encode_into(&(revision, kind, user, key.len()), &mut self.open);
+    pub(crate) fn add(&mut self, (revision, kind, user, key, interim): ListedChange<'_>) {
+        encode_into(&(revision, kind, user), &mut self.open);
+        if let Some((number, version)) = interim {
+            // No key is empty, so a length of 0 can mark this form.
+            encode_into(&(0_usize, number, version.len()), &mut self.open);
+            self.open.extend_from_slice(version);
+        }
+        encode_into(&key.len(), &mut self.open);
         self.open.extend_from_slice(key);
         self.last = revision;
         if self.open.len() >= PAIR_BYTES {
@@ -60,14 +70,23 @@ impl ChangeList {
     }
 }
 
+fn decode_change(bytes: &[u8]) -> Option<(ListedChange<'_>, &[u8])> {
+    let ((revision, kind, user, key), rest) = decode_first::<(_, _, _, &[u8])>(bytes).ok()?;
+    if !key.is_empty() {
+        return Some(((revision, kind, user, key, None), rest));
+    }
+    let ((interim, key), rest) = decode_first(rest).ok()?;
+    Some(((revision, kind, user, key, Some(interim)), rest))
+}
+
 /// Decodes the changes in the value of a `c` pair.
 pub(crate) fn decode_changes(mut rest: &[u8]) -> impl Iterator<Item = Result<ListedChange<'_>, StoreError>> {
     std::iter::from_fn(move || {
         if rest.is_empty() {
             return None;
         }
-        Some(match decode_first::<ListedChange<'_>>(std::mem::take(&mut rest)) {
-            Ok((change, after)) if keys::is_user_key(change.3) => {
+        Some(match decode_change(std::mem::take(&mut rest)) {
+            Some((change, after)) if keys::is_user_key(change.3) => {
                 rest = after;
                 Ok(change)
             }

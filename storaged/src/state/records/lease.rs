@@ -3,11 +3,8 @@
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::local_query::Filter;
-use mareedb_ipc::wire::stable::shared_lease::Ending;
+use mareedb_ipc::wire::stable::shared_lease::{ADOPTER_RANGES_MAX, Ending};
 use serde::{Deserialize, Deserializer, Serialize};
-
-/// Maximum number of separate ranges in [`Adopters`]. Every renewal rewrites them.
-const RANGES_MAX: usize = 16;
 
 /// A lease. Times are on the expiry clock unless stated otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,8 +36,8 @@ fn absent_at_end<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Sharing>,
 /// adopted the lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Sharing {
-    /// The lease is live in the first partition.
-    Live(Adopters),
+    /// The lease is live, and was last shared at this revision. Only the first partition records adopters.
+    Live(Revision, Adopters),
     /// The first partition closed the lease at this revision, and waits for the adopters to do the same.
     Ending(Revision, Adopters, Ending),
     /// Another partition closed the lease at this revision.
@@ -48,6 +45,17 @@ pub(crate) enum Sharing {
     /// The lease has ended for the cluster, no earlier than this revision. An adopter keeps the record for a while
     /// after the keys are gone, so that a delayed adoption cannot revive the lease.
     Ended(Revision),
+    /// The first partition ended the lease at this revision, and waits until no keys remain in these ranges.
+    Removing(Revision, Adopters, Ending),
+}
+
+/// A key that the `on_expiry` puts of ending leases will write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ExpiryTarget {
+    /// The number of keys with such a put.
+    pub(crate) sources: u64,
+    /// The revision of the last change that has left no version, or 0 if there was none.
+    pub(crate) changed_at: Revision,
 }
 
 /// Sorted key ranges that include every key of a lease outside the first partition.
@@ -55,21 +63,59 @@ pub(crate) enum Sharing {
 pub(crate) struct Adopters(pub(crate) Vec<(Bytes, Bytes)>);
 
 impl Adopters {
-    /// Adds a range. If there are too many, the two closest ones are joined, including the keys between them.
+    /// Adds a range.
     pub(crate) fn add(&mut self, range: (Bytes, Bytes)) {
         self.0.push(range);
+        self.normalize();
+    }
+
+    /// Removes a range, as far as the limit on their number allows.
+    pub(crate) fn remove(&mut self, (from, to): &(Bytes, Bytes)) {
+        for (start, end) in std::mem::take(&mut self.0) {
+            if start < *from {
+                self.0.push((start.clone(), if end.is_empty() { from } else { from.min(&end) }.clone()));
+            }
+            if !to.is_empty() {
+                self.0.push((start.max(to.clone()), end));
+            }
+        }
+        self.normalize();
+    }
+
+    /// Joins adjacent ranges. If too many remain, the two closest ones are joined, including the keys between them.
+    fn normalize(&mut self) {
         self.0 = Filter::new(std::mem::take(&mut self.0), None).ranges().to_vec();
-        let closeness = |at: &usize| {
-            let (end, start) = (&self.0[at - 1].1, &self.0[*at].0);
+        let closeness = |(_, end): &(Bytes, Bytes), (start, _): &(Bytes, Bytes)| {
             (end == start, end.iter().zip(start).take_while(|(a, b)| a == b).count())
         };
-        if let Some(at) = (1..self.0.len()).max_by_key(closeness).filter(|_| self.0.len() > RANGES_MAX) {
+        while let Some(((is_adjacent, _), at)) =
+            (1..self.0.len()).map(|at| (closeness(&self.0[at - 1], &self.0[at]), at)).max()
+            && (is_adjacent || self.0.len() > ADOPTER_RANGES_MAX)
+        {
             self.0[at - 1].1 = self.0.remove(at).1;
         }
     }
 }
 
 impl Lease {
+    /// Returns whether the lease is neither closed nor ended.
+    pub(crate) fn is_live(&self) -> bool {
+        self.has_expired.is_none() && self.closed_at().is_none()
+    }
+
+    /// Returns the revision at which a live lease was last shared, or 0 if it never was.
+    pub(crate) fn shared_at(&self) -> Revision {
+        if let Some(Sharing::Live(at, _)) = self.sharing { at } else { Revision(0) }
+    }
+
+    /// Returns the revision at which the lease has ended, if that is recorded.
+    pub(crate) fn ended_at(&self) -> Option<Revision> {
+        match self.sharing {
+            Some(Sharing::Ended(at) | Sharing::Removing(at, ..)) => Some(at),
+            _ => None,
+        }
+    }
+
     /// Returns the revision at which this partition closed the lease, if it has and the lease has not ended yet.
     pub(crate) fn closed_at(&self) -> Option<Revision> {
         match self.sharing {
@@ -91,7 +137,7 @@ mod tests {
             adopters.add((key(start.clone()), key(format!("{start}0"))));
         }
         let covered = Filter::new(adopters.0.clone(), None);
-        assert_eq!(adopters.0.len(), RANGES_MAX);
+        assert_eq!(adopters.0.len(), ADOPTER_RANGES_MAX);
         assert!(added.iter().all(|start| covered.matches(start.as_bytes(), Default::default())));
         assert!(!covered.matches(b"m", Default::default()), "distant ranges stay apart");
     }

@@ -8,7 +8,7 @@ mod lease;
 pub(super) mod retention;
 mod validation;
 
-pub(super) use lease::{Adopters, Lease, Sharing};
+pub(super) use lease::{Adopters, ExpiryTarget, Lease, Sharing};
 pub(super) use validation::is_valid_record;
 
 use super::chain::Chain;

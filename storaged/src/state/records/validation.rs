@@ -1,6 +1,6 @@
 //! Validates the pairs of a tree that is verified or received from another node.
 
-use super::{IdempotencyRecord, Lease, Session, StateRecord, VersionRef, change_list, read};
+use super::{ExpiryTarget, IdempotencyRecord, Lease, Session, StateRecord, VersionRef, change_list, read};
 use crate::state::keys;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Election, Outcome};
@@ -30,6 +30,7 @@ pub(crate) fn is_valid_record(key: &[u8], value: &[u8]) -> bool {
         Some(b'd') => is_version(false),
         Some(b'k') => keys::parse_leased(key).is_some() && value.is_empty(),
         Some(b'l') => keys::parse_lease(key).is_some() && read::<Lease>(value).is_ok(),
+        Some(b'w') => keys::is_user_key(&key[1..]) && read::<ExpiryTarget>(value).is_ok(),
         Some(b'x') => keys::parse_due(key).is_some() && value.is_empty(),
         Some(b'h') => keys::parse_history(key).is_some_and(|older| is_version(older.superseded.is_none())),
         Some(b'g') => {

@@ -92,16 +92,18 @@ pub(super) fn lease_items(
     query::page(items, &limits).map(|(items, more)| LocalQueryResponse::LeaseItems(items, more))
 }
 
-/// Returns where a lease may have keys, unless it has ended.
+/// Returns where a lease may have keys, unless it has ended and needs nothing more from other partitions.
 pub(super) fn shared_lease(view: &View, id: u64) -> Result<Option<SharedLease>, StoreError> {
     let lease = view.pin.get(&keys::lease(id))?.map(|raw| records::read::<Lease>(&raw)).transpose()?;
-    let Some(lease) = lease.filter(|lease| lease.has_expired.is_none()) else {
-        return Ok(None);
+    let Some(lease) = lease else { return Ok(None) };
+    let ending = match &lease.sharing {
+        Some(Sharing::Ending(.., ending) | Sharing::Removing(.., ending)) => Some(ending.clone()),
+        _ if lease.has_expired.is_some() => return Ok(None),
+        _ => None,
     };
     let first_end = view.state.range.as_ref().map(|range| range.end.clone()).unwrap_or_default();
     let first_pair = |from, to| Ok(view.pin.range(Bound::Included(from), to).next().transpose()?.map(|(key, _)| key));
     let adopters = adopters_of((id, &lease), &first_end, first_pair)?.0;
-    let ending = if let Some(Sharing::Ending(.., ending)) = lease.sharing { Some(ending) } else { None };
     Ok(Some(SharedLease { id, first_end, adopters, ending }))
 }
 

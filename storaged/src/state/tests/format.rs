@@ -57,14 +57,16 @@ fn value_encodings_are_stable() {
     let adopters = Adopters(vec![("a".into(), Bytes::new())]);
     let ending = mareedb_ipc::wire::stable::shared_lease::Ending::Expired;
     for (sharing, bytes) in [
-        (Sharing::Live(Adopters::default()), "00 00"),
-        (Sharing::Ending(Revision(7), adopters, ending), "01 07 01 0161 00 00"),
+        (Sharing::Live(Revision(7), Adopters::default()), "00 07 00"),
+        (Sharing::Ending(Revision(7), adopters.clone(), ending.clone()), "01 07 01 0161 00 00"),
         (Sharing::Closed(Revision(7)), "02 07"),
         (Sharing::Ended(Revision(7)), "03 07"),
+        (Sharing::Removing(Revision(7), adopters, ending), "04 07 01 0161 00 00"),
     ] {
         let shared = Lease { sharing: Some(sharing), ..lease.clone() };
         assert_encoding(&shared, &format!("ac02 04 05 06 01 00 00 01 {bytes}"));
     }
+    assert_encoding(&crate::state::records::ExpiryTarget { sources: 2, changed_at: Revision(7) }, "02 07");
     let outcome = Bytes::from_static(b"o");
     let idempotent = IdempotencyRecord { fingerprint: 300, at: 4, outcome };
     assert_encoding(&idempotent, "ac02 04 016f");

@@ -2,6 +2,7 @@
 
 use super::split::{CHILD, OPEN, PARENT, copy, open};
 use crate::state::Store;
+use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{
     Cause, Command, LEVEL, Op, OpResult, Outcome, Rules, SessionRef, Stamp, encode_command,
@@ -9,11 +10,14 @@ use mareedb_ipc::wire::stable::command::{
 use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse};
-use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::stable::partition::Split;
 use mareedb_ipc::wire::stable::shared_lease::{Ending, LeaseStep, SharedLease};
 use mareedb_ipc::wire::stable::ticket::{Ticket, ticket_after};
-use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, Revision, decode};
+use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision, decode};
+use std::ops::Bound;
+
+const THIRD: GroupId = GroupId(CHILD.0 + 1);
 
 /// One node's replicas, whose leaders take a new ticket for every write.
 struct Node {
@@ -30,6 +34,7 @@ impl Node {
     fn at_level(level: u32) -> Node {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path());
+        store.create_replica(THIRD, ReplicaId(THIRD.0.into()), KeyRange::full()).unwrap();
         let mut node = Node { store, _dir: dir, term: 1, sequence: 0, last_ticket: Revision(0), elapsed_ms: 0 };
         node.apply(PARENT, None, &Command::Raise { level });
         node.apply(PARENT, None, &OPEN);
@@ -76,11 +81,15 @@ impl Node {
 
     /// Splits the keys at "m".
     fn split(&mut self) {
-        let (split, ticket) = (Split { at: "m".into(), child: CHILD, members: "m".into() }, self.ticket());
-        self.apply(PARENT, ticket, &Command::BeginSplit(Box::new(split)));
-        self.store.clone_from_parent(CHILD, PARENT).unwrap();
-        self.apply(PARENT, None, &Command::EndSplit { child: CHILD });
-        self.apply(CHILD, None, &OPEN);
+        self.split_at(PARENT, "m", CHILD);
+    }
+
+    fn split_at(&mut self, parent: GroupId, at: &'static str, child: GroupId) {
+        let (split, ticket) = (Split { at: at.into(), child, members: "m".into() }, self.ticket());
+        self.apply(parent, ticket, &Command::BeginSplit(Box::new(split)));
+        self.store.clone_from_parent(child, parent).unwrap();
+        self.apply(parent, None, &Command::EndSplit { child });
+        self.apply(child, None, &OPEN);
     }
 
     fn read(&self, group: GroupId, query: Query) -> ReadResponse {
@@ -112,9 +121,36 @@ impl Node {
         LeaseStep::Adopt { lease, shared_at }
     }
 
+    /// Grants a lease that the child adopts.
+    fn grant_shared(&mut self, ttl_ms: u64) -> u64 {
+        let lease = self.write(PARENT, Op::Grant { ttl_ms }).unwrap().0.0;
+        let adopt = self.share(lease);
+        self.step(CHILD, adopt).unwrap();
+        lease
+    }
+
+    /// Asks a partition to release a lease. If it does, returns the step that tells the first partition.
+    fn release(&mut self, group: GroupId, lease: u64) -> Option<LeaseStep> {
+        let (leases, range) = (vec![lease], self.store.partitions().into_iter().find(|it| it.group == group)?.range);
+        let release = Op::SharedLease(Box::new(LeaseStep::Release { leases: leases.clone() }));
+        let (released_at, result) = self.write(group, release)?;
+        let is_released = result == OpResult::LeasesEnded { leases: leases.clone(), more: false };
+        is_released.then_some(LeaseStep::Narrow { leases, range: (range.start, range.end), released_at })
+    }
+
+    fn query(&self, group: GroupId, kind: LocalQueryKind) -> LocalQueryResponse {
+        self.store.local_query(&LocalQuery { group, epoch: 0, min_index: 0, kind }, 1 << 20).unwrap()
+    }
+
+    /// Returns the number of pairs in a keyspace of a partition.
+    fn pairs(&self, group: GroupId, space: &[u8]) -> usize {
+        let (pin, _) = self.store.replica(group).unwrap().pin();
+        pin.range(Bound::Included(space.to_vec()), after_prefix(space)).count()
+    }
+
     fn shared(&self, kind: LocalQueryKind) -> Vec<SharedLease> {
-        let response = self.store.local_query(&LocalQuery { group: PARENT, epoch: 0, min_index: 0, kind }, 1 << 20);
-        let Ok(LocalQueryResponse::SharedLeases(leases)) = response else { panic!("{response:?}") };
+        let response = self.query(PARENT, kind);
+        let LocalQueryResponse::SharedLeases(leases) = response else { panic!("{response:?}") };
         leases
     }
 
@@ -214,9 +250,10 @@ fn lease_8_no_key_is_deleted_until_every_adopter_has_closed_the_lease() {
     let ended_at = node.step(PARENT, end(lease, None));
     node.step(CHILD, end(lease, ended_at)).unwrap();
     assert_eq!((node.get("lock"), node.get("x")), (None, None));
+    node.step(PARENT, LeaseStep::Forget { leases: vec![lease] }).unwrap();
     assert_eq!(node.shared(LocalQueryKind::EndingLeases { from: 0 }), []);
     let repeated = node.write(PARENT, Op::SharedLease(Box::new(end(lease, None)))).unwrap().1;
-    assert_eq!(repeated, OpResult::LeasesEnded { leases: Vec::new(), more: false });
+    assert_eq!(repeated, OpResult::LeasesEndedAt { leases: Vec::new(), more: false });
     node.assert_consistent();
 }
 
@@ -275,4 +312,100 @@ fn lease_9_on_expiry_does_not_overwrite_what_was_written_after_the_end() {
     node.step(CHILD, end(lease, ended_at)).unwrap();
     let values = ["primary", "status", "x"].map(|key| node.get(key));
     assert_eq!(values, [Some("successor".into()), Some("expired".into()), None], "LEASE-9");
+}
+
+#[test]
+fn lease_9_a_target_that_was_deleted_after_the_end_is_not_recreated() {
+    let mut node = Node::at_level(LEVEL);
+    node.split();
+    let lease = node.grant_shared(1_000);
+    let targets = ["present", "never", "range/1", "short", "too early", "untouched"];
+    for (key, target) in ["x1", "x2", "x3", "x4", "x5", "x6", "x7"].into_iter().zip(targets.into_iter().cycle()) {
+        assert!(node.attach(key, lease, Some(target)));
+    }
+    node.write(CHILD, put("present", "v"));
+    node.expire_after(PARENT, 2_000);
+    node.step(CHILD, LeaseStep::Close { leases: vec![lease] }).unwrap();
+    node.write(CHILD, Op::Delete { key: "too early".into() });
+    let ended_at = node.step(PARENT, end(lease, None));
+    for key in ["present", "never", "x7"] {
+        node.write(CHILD, Op::Delete { key: key.into() });
+    }
+    node.write(CHILD, Op::DeleteRange { start: "r".into(), end: "s".into(), in_parts: false });
+    let lifetime = KeyLifetime::Ttl(1_000);
+    node.write(CHILD, Op::PutExpiring { key: "short".into(), value: "v".into(), lifetime, on_expiry: None });
+    node.expire_after(CHILD, 2_000);
+    node.assert_consistent();
+    node.step(CHILD, end(lease, ended_at)).unwrap();
+    assert_eq!(targets.map(|key| node.get(key).is_some()), [false, false, false, false, true, true], "LEASE-9");
+    assert_eq!(node.pairs(CHILD, b"w"), 0);
+}
+
+#[test]
+fn lease_9_holds_for_an_unshared_lease_that_needs_several_entries() {
+    let mut node = Node::at_level(LEVEL);
+    let lease = node.grant();
+    // The first entry deletes "a", so it cannot write it too.
+    let keys = [("a", None), ("b", Some("a")), ("c", Some("written")), ("d", Some("deleted"))];
+    assert!(keys.into_iter().all(|(key, target)| node.attach(key, lease, target)));
+    assert_eq!(node.write(PARENT, Op::Revoke { lease }).unwrap().1, OpResult::Expire { more: true });
+    node.write(PARENT, put("written", "successor"));
+    node.write(PARENT, Op::Delete { key: "deleted".into() });
+    node.write(PARENT, Op::ExpireDue);
+    let values = ["a", "written", "deleted"].map(|key| node.get(key));
+    assert_eq!(values, [Some("expired".into()), Some("successor".into()), None], "LEASE-9");
+    assert_eq!([b"l", b"w"].map(|space| node.pairs(PARENT, space)), [0; 2]);
+}
+
+#[test]
+fn lease_10_a_range_stays_an_adopter_while_it_has_a_key_or_may_get_one() {
+    let mut node = Node::at_level(4);
+    let unrecorded = node.write(PARENT, Op::Grant { ttl_ms: 600_000 }).unwrap().0.0;
+    node.apply(PARENT, None, &Command::Raise { level: LEVEL });
+    node.split();
+    let lease = node.grant_shared(600_000);
+    assert_eq!(node.release(CHILD, lease), None, "the first write may be in flight");
+    assert!(node.attach("x", lease, None));
+    node.split_at(CHILD, "t", THIRD);
+    node.expire_after(PARENT, 11_000);
+    assert_eq!(node.release(THIRD, lease), None);
+    for (group, lease) in [(CHILD, lease), (THIRD, unrecorded)] {
+        let narrow = node.release(group, lease).unwrap();
+        node.step(PARENT, narrow).unwrap();
+    }
+    let adopters = [unrecorded, lease].map(|lease| node.adopters(lease));
+    assert_eq!(adopters, [[("m".into(), "t".into())], [("t".into(), Bytes::new())]]);
+    assert!(!node.attach("n", lease, None));
+
+    for lease in [lease, unrecorded] {
+        node.expire_after(PARENT, 11_000);
+        let adopt = node.share(lease);
+        let narrow = node.release(CHILD, lease).unwrap();
+        node.step(CHILD, adopt).unwrap();
+        node.step(PARENT, narrow).unwrap();
+        assert_eq!(node.adopters(lease), [("m".into(), Bytes::new())], "LEASE-10");
+    }
+    node.assert_consistent();
+}
+
+#[test]
+fn lease_11_the_first_partition_knows_an_ended_lease_until_its_keys_are_gone() {
+    let mut node = Node::at_level(LEVEL);
+    node.split();
+    let lease = node.grant_shared(1_000);
+    let forget = LeaseStep::Forget { leases: vec![lease] };
+    node.write(PARENT, Op::Revoke { lease });
+    node.step(PARENT, forget.clone());
+    let ended_at = node.step(PARENT, end(lease, None)).unwrap();
+    node.expire_after(PARENT, 15_000);
+    let repeated = node.write(PARENT, Op::SharedLease(Box::new(end(lease, None)))).unwrap().1;
+    assert_eq!(repeated, OpResult::LeasesEndedAt { leases: vec![(lease, ended_at)], more: false }, "LEASE-11");
+    let ending = node.shared(LocalQueryKind::EndingLeases { from: 0 }).remove(0);
+    assert_eq!((ending.has_ended(), ending.adopters), (true, vec![Default::default()]));
+    assert_eq!(node.query(PARENT, LocalQueryKind::Lease { id: lease }), LocalQueryResponse::Lease(None));
+
+    node.split_at(PARENT, "f", THIRD);
+    node.apply(THIRD, None, &Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules: Rules::default() });
+    node.step(PARENT, forget);
+    assert_eq!([PARENT, THIRD].map(|group| node.pairs(group, b"l") + node.pairs(group, b"x")), [0; 2]);
 }

@@ -68,7 +68,7 @@ pub(super) fn blocks_progress(response: &pb::WatchResponse) -> bool {
 /// Returns whether a transaction could show a deliberate difference.
 pub(super) fn is_excluded(txn: &pb::TxnRequest) -> bool {
     [&txn.success, &txn.failure].into_iter().any(|branch| {
-        reads_negative_revision(branch) || may_change_key_twice(branch) || nested(branch).any(is_excluded)
+        reads_negative_revision(branch) || may_keep_part_of_deleted_key(branch) || nested(branch).any(is_excluded)
     })
 }
 
@@ -77,14 +77,13 @@ fn reads_negative_revision(branch: &[pb::RequestOp]) -> bool {
     branch.iter().any(|op| matches!(&op.request, Some(Request::RequestRange(range)) if range.revision < 0))
 }
 
-/// etcd's check for duplicate keys overlooks a delete without an upper bound, and a delete in a later nested transaction
-/// than the put. Maree-DB then reports only a key's last event. `etcd::large` compares the responses.
-fn may_change_key_twice(branch: &[pb::RequestOp]) -> bool {
-    let all = operations(branch);
-    let is_unbounded = |op: &&Request| matches!(op, Request::RequestDeleteRange(delete) if delete.range_end == "\0");
-    let unbounded: Vec<_> = all.iter().copied().filter(is_unbounded).collect();
-    let siblings: Vec<_> = nested(branch).map(operations_of_txn).collect();
-    overlap(&all, &unbounded) || (1..siblings.len()).any(|at| overlap(&siblings[..at].concat(), &siblings[at]))
+/// etcd crashes if a put keeps the value or lease of a key that its transaction has deleted, which a delete without an
+/// upper bound makes possible. Maree-DB returns `key not found`.
+fn may_keep_part_of_deleted_key(branch: &[pb::RequestOp]) -> bool {
+    let (mut puts, mut deletes) = (operations(branch), operations(branch));
+    puts.retain(|op| matches!(op, Request::RequestPut(put) if put.ignore_value || put.ignore_lease));
+    deletes.retain(|op| matches!(op, Request::RequestDeleteRange(delete) if delete.range_end == "\0"));
+    overlap(&puts, &deletes)
 }
 
 /// Returns whether a put of the first list lies in the range of a delete of the second.

@@ -66,8 +66,8 @@ pub(super) fn renew(
     renewals.iter().map(renew).collect::<Result<_, _>>().map(EtcdResult::Renewed)
 }
 
-pub(super) fn expire(batch: &mut Batch, history_bytes_max: Option<u64>) -> Result<OpResult, Failure> {
-    at_next_revision(batch, |batch| Ok(expiry::expire_due(batch, history_bytes_max)?))
+pub(super) fn expire(batch: &mut Batch, history_bytes_max: Option<u64>, is_share: bool) -> Result<OpResult, Failure> {
+    at_next_revision(batch, |batch| Ok(expiry::expire_due(batch, history_bytes_max, is_share)?))
 }
 
 pub(super) fn revoke(

@@ -61,15 +61,20 @@ pub(super) fn transact(batch: &mut Batch, txn: &Txn, context: &ApplyContext) -> 
     let was_restoring = batch.state.extension.is_restoring();
     let result = match (&txn.success[..], txn.etcd()) {
         _ if batch.state.level < ETCD_LEVEL => return Ok(Outcome::Unsupported),
-        (_, Some(EtcdRequest::RevokeWithin { .. } | EtcdRequest::ExpireWithin { .. }))
-            if !batch.state.is_scaled_etcd() =>
-        {
+        (
+            _,
+            Some(
+                EtcdRequest::RevokeWithin { .. }
+                | EtcdRequest::ExpireWithin { .. }
+                | EtcdRequest::ExpireWithinShare { .. },
+            ),
+        ) if !batch.state.is_scaled_etcd() => {
             return Ok(Outcome::Unsupported);
         }
         (_, Some(request)) => execute(batch, request, context),
         ([Op::AbandonRestore], _) => Ok(restore::abandon_etcd(batch)?),
         _ if batch.state.extension.is_restoring() => return Ok(Outcome::Restoring),
-        ([Op::ExpireDue], _) => leases::expire(batch, None),
+        ([Op::ExpireDue], _) => leases::expire(batch, None, false),
         _ => return Ok(Outcome::Unsupported),
     };
     let result = match result {
@@ -98,7 +103,12 @@ fn execute(batch: &mut Batch, request: &EtcdRequest, context: &ApplyContext) -> 
         EtcdRequest::RevokeWithin { lease, restriction, history_bytes_max } => {
             leases::revoke(batch, *lease, restriction.as_ref(), Some(*history_bytes_max))?
         }
-        EtcdRequest::ExpireWithin { history_bytes_max } => return leases::expire(batch, Some(*history_bytes_max)),
+        EtcdRequest::ExpireWithin { history_bytes_max } => {
+            return leases::expire(batch, Some(*history_bytes_max), false);
+        }
+        EtcdRequest::ExpireWithinShare { history_bytes_max } => {
+            return leases::expire(batch, Some(*history_bytes_max), true);
+        }
         EtcdRequest::Compact(revision) => compact(&mut batch.state, *revision)?,
     }))
 }

@@ -3,8 +3,8 @@
 //! As in etcd, this takes three passes. All conditions are evaluated against the state before the request, which
 //! selects the steps. Those are checked for errors, and then run in order.
 //!
-//! From format level 5, a request may both put and delete a key. Its steps see each change, but a key has only one
-//! version per revision, so the history and watches get only the last.
+//! From format level 5, a request may both put and delete a key. Its steps and watches see each change, but a
+//! key has only one version per revision, so the history gets only the last.
 
 use super::{Failure, at_next_revision, check_revision, leases};
 use crate::state::apply::batch::Batch;

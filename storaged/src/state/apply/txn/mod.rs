@@ -6,7 +6,7 @@ pub(crate) mod validation;
 
 use super::batch::Batch;
 use super::write::{self, Cause};
-use super::{ApplyContext, expiry, restore, retained_prefixes, shared_leases};
+use super::{ApplyContext, expiry, expiry_targets, restore, retained_prefixes, shared_leases};
 use crate::state::error::StoreError;
 use crate::state::keys;
 use crate::state::records::{Version, VersionRef};
@@ -191,7 +191,10 @@ fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> R
             write::put(batch, key, value, Some(expiry), Cause::Request)?;
             OpResult::Put
         }
-        Op::Delete { key } => OpResult::Delete { deleted: write::delete(batch, key, Cause::Request)? },
+        Op::Delete { key } => {
+            expiry_targets::on_deleted(batch, key, batch.state.clock)?;
+            OpResult::Delete { deleted: write::delete(batch, key, Cause::Request)? }
+        }
         Op::Get { key } => OpResult::Get { item: ranges::get(batch, key)? },
         Op::Range { start, end, limit } => ranges::range(batch, start, end, *limit)?,
         Op::Sorted { start, end, limit, order } => ranges::sorted(batch, start, end, *limit, *order)?,
@@ -212,7 +215,7 @@ fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> R
         Op::Grant { ttl_ms } => expiry::grant(batch, context.revision.0, *ttl_ms, context)?,
         Op::Renew { leases } => expiry::renew(batch, leases, context)?,
         Op::Revoke { lease } => expiry::revoke(batch, *lease)?,
-        Op::ExpireDue => expiry::expire_due(batch, None)?,
+        Op::ExpireDue => expiry::expire_due(batch, None, false)?,
         Op::Retain { prefix, history_ms } => retained_prefixes::set(&mut batch.state, prefix, *history_ms)?,
         Op::Restore(step) => restore::step(batch, step, context)?,
         Op::AbandonRestore => restore::abandon(batch),
@@ -243,6 +246,7 @@ fn result_bytes(result: &OpResult) -> usize {
         | OpResult::Expire { .. }
         | OpResult::Restore { .. }
         | OpResult::LeasesEnded { .. }
+        | OpResult::LeasesEndedAt { .. }
         | OpResult::Etcd(_) => 0,
     }
 }

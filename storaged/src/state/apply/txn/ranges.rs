@@ -4,7 +4,7 @@ use super::Abort;
 use super::validation::{self, WRITTEN_TWICE};
 use crate::state::apply::batch::Batch;
 use crate::state::apply::write::{self, Cause};
-use crate::state::apply::{ApplyContext, expiry};
+use crate::state::apply::{ApplyContext, expiry, expiry_targets};
 use crate::state::error::StoreError;
 use crate::state::read::range::current_bounds;
 use crate::state::read::sorted::TopKeys;
@@ -127,6 +127,7 @@ pub(super) fn delete(
         })?;
         for key in &found {
             if batch.written.is_full() && in_parts {
+                expiry_targets::on_range_deleted(batch, start, key)?;
                 return Ok(OpResult::DeleteRange { deleted, next: Some(key.clone()) });
             }
             if batch.written.is_full() {
@@ -142,6 +143,7 @@ pub(super) fn delete(
         match found.last() {
             Some(last) if found.len() == DELETE_BATCH_SIZE => from = [&last[..], &[0]].concat(),
             _ => {
+                expiry_targets::on_range_deleted(batch, start, end)?;
                 return Ok(OpResult::DeleteRange { deleted, next: None });
             }
         }
@@ -164,6 +166,7 @@ pub(super) fn take(batch: &mut Batch, take: &Take, context: &ApplyContext) -> Re
         return Err(Abort::invalid(WRITTEN_TWICE));
     }
     write::delete(batch, &item.key, Cause::Request)?;
+    expiry_targets::on_deleted(batch, &item.key, batch.state.clock)?;
     let Some(to) = &take.to else {
         return Ok(OpResult::Take { item: Some(item), moved_to: None });
     };

@@ -55,6 +55,10 @@ fn invalid_count(leases: &[u64]) -> Option<String> {
     (leases.len() > OPERATIONS_MAX).then(|| format!("{} leases, at most {OPERATIONS_MAX}", leases.len()))
 }
 
+fn invalid_range((start, end): &(bytes::Bytes, bytes::Bytes)) -> Option<String> {
+    (start.len().max(end.len()) > BOUNDARY_BYTES_MAX).then(|| "an impossible partition boundary".into())
+}
+
 fn invalid_op(op: &Op) -> Option<String> {
     match op {
         Op::PutExpiring { lifetime: life, on_expiry, .. } => {
@@ -64,10 +68,12 @@ fn invalid_op(op: &Op) -> Option<String> {
         Op::Grant { ttl_ms } => invalid_ttl(*ttl_ms),
         Op::Renew { leases } | Op::ExpireLeases { leases } => invalid_count(leases),
         Op::SharedLease(step) => match &**step {
-            LeaseStep::Share { range: (start, end), .. } => {
-                (start.len().max(end.len()) > BOUNDARY_BYTES_MAX).then(|| "an impossible partition boundary".into())
-            }
-            LeaseStep::Close { leases } | LeaseStep::End { leases, .. } => invalid_count(leases),
+            LeaseStep::Share { range, .. } => invalid_range(range),
+            LeaseStep::Narrow { leases, range, .. } => invalid_count(leases).or_else(|| invalid_range(range)),
+            LeaseStep::Close { leases }
+            | LeaseStep::End { leases, .. }
+            | LeaseStep::Forget { leases }
+            | LeaseStep::Release { leases } => invalid_count(leases),
             LeaseStep::Adopt { .. } => None,
         },
         _ => None,

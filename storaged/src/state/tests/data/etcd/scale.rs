@@ -171,7 +171,9 @@ fn counts_lists_and_events_agree_at_every_revision() {
             space.store.maintain().unwrap();
         }
     }
-    for change in space.changes(1) {
+    // A revision shows only the last change of a key.
+    let last = BTreeMap::from_iter(space.changes(1).into_iter().map(|it| ((it.revision, it.key.clone()), it)));
+    for change in last.into_values() {
         let at = usize::try_from(change.revision.0).unwrap();
         let [previous, item] = [at - 1, at].map(|at| states[at].get(&change.key).cloned());
         let is_created = item.as_ref().is_some_and(|item| item.version == 1);
@@ -215,18 +217,30 @@ fn a_request_may_put_and_delete_one_key_in_any_order() {
             steps.insert(usize::try_from(next(steps.len() as u64 + 1)).unwrap(), step);
         }
         let (mut keys, revision) = (states[round + 1].clone(), Revision(round as u64 + 2));
-        let expected: Vec<_> = steps.iter().map(|step| model_step(&mut keys, step, revision)).collect();
+        let (mut expected, mut events) = (Vec::new(), Vec::new());
+        for step in &steps {
+            let items = model_step(&mut keys, step, revision);
+            match step {
+                Step::Put { key, .. } => events.push((key.clone(), keys.get(key).cloned())),
+                Step::Delete { .. } => events.extend(items.iter().map(|item| (item.key.clone(), None))),
+                _ => {}
+            }
+            expected.push(items);
+        }
         let Outcome::Done(done) = space.run("", op(steps)) else { panic!() };
         let [OpResult::Etcd(EtcdResult::Steps(results))] = &done.results[..] else { panic!("{done:?}") };
         let items = results.iter().map(|(_, it)| if let StepResult::Keys(it) = it { &it.items } else { panic!() });
         assert!(done.revision == revision && items.eq(&expected), "round {round}");
 
-        let mut watched = states[round + 1].clone();
-        for change in space.changes(revision.0 - 1) {
-            watched.remove(&change.key);
-            watched.extend(change.item.map(|item| (change.key, item)));
+        let mut watched = Vec::new();
+        for Change { key, item, previous, .. } in space.changes(revision.0 - 1) {
+            let is_created = item.as_ref().is_some_and(|item| item.version == 1);
+            assert_eq!(previous.as_ref(), states[round + 1].get(&key).filter(|_| !is_created), "round {round}");
+            watched.push((key, item));
         }
-        assert_eq!(watched, keys, "round {round}");
+        // A bulk delete reports the keys that the request also puts out of key order.
+        [&mut watched, &mut events].into_iter().for_each(|all| all.sort_by(|a, b| a.0.cmp(&b.0)));
+        assert_eq!(watched, events, "round {round}");
         states.push(keys);
         if round % 30 == 29 {
             space.request("", EtcdRequest::Compact(Revision(revision.0 - 10))).unwrap();
@@ -334,6 +348,21 @@ fn a_lease_outlasts_a_lack_of_disk_space_while_others_end() {
     assert_eq!(keys_after(&mut space, 40), Some(19));
     space.steps([Step::Delete { span: span(0, 10), previous: false }]).unwrap();
     assert_eq!(keys_after(&mut space, 30), Some(0));
+}
+
+/// ETCD-16
+#[test]
+fn a_lease_that_exceeds_its_share_of_the_space_ends_as_soon_as_it_gets_all_of_it() {
+    let mut space = Space::at_level(SCALE_LEVEL);
+    space.request("", EtcdRequest::Grant { lease: 1, ttl_ms: 2_000 }).unwrap();
+    space.steps((0..20).map(|key| put_bytes(key, 1, 1))).unwrap();
+    (0..3).for_each(|_| _ = space.apply(1_000, &Command::Tick));
+    let share = EtcdRequest::ExpireWithinShare { history_bytes_max: 5_000 };
+    for (expire, keys) in [(share, 20), (EtcdRequest::ExpireWithin { history_bytes_max: 10_000 }, 0)] {
+        let expire = Op::Etcd(Box::new(expire));
+        let Outcome::Done(done) = space.run("", expire) else { panic!() };
+        assert_eq!((done.results, space.count(space.revision())), (vec![OpResult::Expire { more: false }], Some(keys)));
+    }
 }
 
 #[test]

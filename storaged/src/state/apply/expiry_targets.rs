@@ -1,0 +1,96 @@
+//! Protects the targets of `on_expiry` puts from a lease that has ended in an earlier entry (LEASE-9).
+//!
+//! Such a put must yield to any later change of its target. A deleted key has no version to compare, and the history
+//! differs between replicas. From the moment a lease is closed, each of its targets therefore has a `w` pair, which
+//! records deletions.
+
+use super::batch::Batch;
+use super::txn::ranges;
+use super::write;
+use crate::state::error::StoreError;
+use crate::state::keys;
+use crate::state::records::{ExpiryTarget, Lease};
+use crate::state::tree::after_prefix;
+use bytes::Bytes;
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::stable::expiry::Expiry;
+use mareedb_planted::planted;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+/// Returns the other key, if any, that the end of a key's lease writes.
+fn target_of<'a>(key: &[u8], expiry: &'a Expiry) -> Option<&'a Bytes> {
+    expiry.on_expiry.as_ref().map(|put| &put.key).filter(|target| expiry.lease != 0 && *target != key)
+}
+
+fn may_have_targets(batch: &Batch) -> bool {
+    batch.state.partition.has_on_expiry && batch.state.extension.leases > 0
+}
+
+/// Starts to track the targets of a lease. Must be called once, when it is first stored as closed or with the revision
+/// of its end.
+pub(super) fn track(batch: &mut Batch, lease: u64) -> Result<(), StoreError> {
+    if !may_have_targets(batch) {
+        return Ok(());
+    }
+    let (all, mut sources) = (keys::leased(lease, b""), BTreeMap::<Vec<u8>, u64>::new());
+    batch.scan(all.clone(), after_prefix(&all), |pair, _| {
+        let key = &pair[all.len()..];
+        ranges::scan(batch, key, &[key, &[0]].concat(), |stored| {
+            let expiry = stored.item(batch.base(), true)?.expiry;
+            if let Some(target) = expiry.as_ref().and_then(|expiry| target_of(key, expiry)) {
+                *sources.entry(keys::expiry_target(target)).or_default() += 1;
+            }
+            Ok(false)
+        })?;
+        Ok(true)
+    })?;
+    for (pair, added) in sources {
+        let target = batch.read::<ExpiryTarget>(&pair)?.unwrap_or_default();
+        batch.put(pair, &ExpiryTarget { sources: target.sources.saturating_add(added), ..target })?;
+    }
+    Ok(())
+}
+
+/// Stops tracking the target of a version that is no longer current.
+pub(super) fn untrack(batch: &mut Batch, key: &[u8], expiry: &Expiry) -> Result<(), StoreError> {
+    let is_tracked = |lease: Lease| lease.closed_at().or(lease.ended_at()).is_some();
+    if let Some(pair) = target_of(key, expiry).map(|target| keys::expiry_target(target))
+        && let Some(target) = batch.read::<ExpiryTarget>(&pair)?
+        && batch.read(&keys::lease(expiry.lease))?.is_some_and(is_tracked)
+    {
+        match target.sources.saturating_sub(1) {
+            0 => batch.remove(pair)?,
+            sources => batch.put(pair, &ExpiryTarget { sources, ..target })?,
+        }
+    }
+    Ok(())
+}
+
+/// Records a change at revision `at` of a key that has no version afterwards, whether or not it had one before.
+pub(super) fn on_deleted(batch: &mut Batch, key: &[u8], at: Revision) -> Result<(), StoreError> {
+    planted!(OnExpiryRecreates => return Ok(()));
+    if may_have_targets(batch)
+        && let Some(target) = batch.read::<ExpiryTarget>(&keys::expiry_target(key))?
+    {
+        batch.put(keys::expiry_target(key), &ExpiryTarget { changed_at: target.changed_at.max(at), ..target })?;
+    }
+    Ok(())
+}
+
+/// Records that the current entry has deleted `[start, end)`.
+pub(super) fn on_range_deleted(batch: &mut Batch, start: &[u8], end: &[u8]) -> Result<(), StoreError> {
+    if may_have_targets(batch) {
+        let to = if end.is_empty() { after_prefix(b"w") } else { Bound::Excluded(keys::expiry_target(end)) };
+        for (pair, _) in batch.range(keys::expiry_target(start), to, usize::MAX)? {
+            on_deleted(batch, &pair[1..], batch.state.clock)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a tracked target was written or deleted after a revision.
+pub(super) fn is_changed_after(batch: &Batch, key: &[u8], revision: Revision) -> Result<bool, StoreError> {
+    Ok(write::current(batch, key)?.is_some_and(|version| version.modified > revision)
+        || batch.read::<ExpiryTarget>(&keys::expiry_target(key))?.is_some_and(|it| it.changed_at > revision))
+}

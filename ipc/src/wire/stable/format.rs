@@ -269,8 +269,12 @@ fn shared_leases() {
         (LeaseStep::Share { lease: 4, range: range.clone() }, "00 04 0161 0162"),
         (LeaseStep::Adopt { lease: 4, shared_at: Revision(5) }, "01 04 05"),
         (LeaseStep::End { leases: vec![4], has_expired: true, ended_at: Some(Revision(5)) }, "03 0104 01 0105"),
+        (LeaseStep::Forget { leases: vec![4] }, "04 0104"),
+        (LeaseStep::Release { leases: vec![4] }, "05 0104"),
+        (LeaseStep::Narrow { leases: vec![4], range: range.clone(), released_at: Revision(5) }, "06 0104 0161 0162 05"),
     ]);
     assert_encodings(vec![(OpResult::LeasesEnded { leases: vec![4], more: false }, "0c 0104 00")]);
+    assert_encodings(vec![(OpResult::LeasesEndedAt { leases: vec![(4, Revision(5))], more: false }, "0d 01 04 05 00")]);
     assert_encodings(vec![(Ending::Expired, "00"), (Ending::RevokedBy("u".into()), "01 0175")]);
     assert_encodings(vec![
         (LocalQueryKind::SharedLease { id: 4 }, "0f 04"),
@@ -350,6 +354,7 @@ fn etcd_requests_and_results() {
     assert_encodings(vec![
         (EtcdRequest::RevokeWithin { lease: 4, restriction: None, history_bytes_max: 5 }, "06 04 00 05"),
         (EtcdRequest::ExpireWithin { history_bytes_max: 5 }, "07 05"),
+        (EtcdRequest::ExpireWithinShare { history_bytes_max: 5 }, "08 05"),
     ]);
     assert_eq!([4096, 4097].map(|value_bytes| history_bytes(b"k", value_bytes)), [4420, 648]);
     assert_encodings(vec![(StepResult::Deferred { changed: 300 }, "02 ac02")]);

@@ -3,7 +3,7 @@
 use crate::text::sanitize;
 use mareedb_ipc::wire::tamperlock::ChainView;
 use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
-use mareedb_ipc::wire::{META_GROUP, NodeId};
+use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId};
 
 /// Returns a node's name, falling back to its id if it has left the cluster.
 pub(crate) fn node_name(view: &ClusterView, node: NodeId) -> String {
@@ -46,15 +46,30 @@ pub(crate) fn count_voters(
 
 /// Returns whether a group has no leader, and too few online voters to elect one.
 pub(crate) fn cannot_elect(view: &ClusterView, group: &GroupView) -> bool {
-    group.leader.is_none() && {
-        let (online, quorum) = count_voters(view, group, |member| member.online);
-        online < quorum
-    }
+    group.leader.is_none() && lacks_majority(view, group)
+}
+
+/// Returns whether too few of a group's voters are online. Its last leader is still shown if that node is online.
+pub(crate) fn lacks_majority(view: &ClusterView, group: &GroupView) -> bool {
+    let (online, quorum) = count_voters(view, group, |member| member.online);
+    online < quorum
 }
 
 /// Returns whether a group is a partition with a metadata record that [cannot elect](cannot_elect) a leader.
 pub(crate) fn has_lost_majority(view: &ClusterView, group: &GroupView) -> bool {
     group.partition.is_some() && cannot_elect(view, group)
+}
+
+/// Returns whether a quarantine on this node affects a group. PART-9: after a split, that of another partition does
+/// not, and the node as a whole, for which the meta group stands, is affected only if all partitions are.
+pub(crate) fn is_affected_by_quarantine(view: &ClusterView, group: GroupId) -> bool {
+    let is_affected = |group: &GroupView| group.partition.as_ref().is_none_or(|it| it.is_quarantined);
+    view.quarantine.is_some()
+        && match view.group(group).filter(|_| !group.is_meta()) {
+            _ if view.partitions().len() < 2 => true,
+            Some(group) => is_affected(group),
+            None => view.partitions().iter().all(is_affected),
+        }
 }
 
 /// Returns whether a node last reported its replica as quarantined.

@@ -41,8 +41,11 @@ pub struct Observation {
     pub fit_ms: Option<u64>,
     /// Whether the node has nearly all of every group's log.
     pub is_caught_up: bool,
-    /// Whether the node has nearly all of the logs but has a quarantined replica. If so, `is_caught_up` is false.
+    /// Whether the node has nearly all of the logs, but a quarantine that affects the meta group. If so, `is_caught_up`
+    /// is false.
     pub has_only_log: bool,
+    /// Whether the node has a quarantined replica of any group.
+    pub has_quarantine: bool,
     /// Whether the node has nearly all of the logs that are still replicated to it.
     pub follows: bool,
     /// Whether any group has a replica on the node, or may have one until its latest membership change commits.

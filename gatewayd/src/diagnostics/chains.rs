@@ -97,6 +97,17 @@ fn argument(name: &str) -> &str {
     if is_shell_safe(name) { name } else { "NODE" }
 }
 
+/// Returns whether the failure of a chain's group affects only its own keys (PART-9).
+fn fails_alone(view: &ClusterView, chain: &v1::Chain) -> bool {
+    view.partitions().len() > 1 && chain.kind != GroupKind::Meta.as_str()
+}
+
+/// Returns the groups of a split cluster whose keys no replica can serve, because all are quarantined.
+pub(super) fn quarantined_groups(view: &ClusterView, chains: &[v1::Chain]) -> Vec<u64> {
+    let chains = chains.iter().filter(|chain| fails_alone(view, chain) && all_quarantined(view, chain).is_some());
+    chains.map(|chain| chain.group).collect()
+}
+
 /// Returns a finding if all online voters are quarantined, so that none can become leader.
 fn all_quarantined(view: &ClusterView, chain: &v1::Chain) -> Option<v1::Reason> {
     let voters = chain.nodes.iter().filter(|replica| replica.is_voter);
@@ -105,7 +116,10 @@ fn all_quarantined(view: &ClusterView, chain: &v1::Chain) -> Option<v1::Reason> 
         return None;
     }
     let down: Vec<&str> = down.iter().map(|replica| replica.node.as_str()).collect();
-    let suffix = group_suffix(chain);
+    let (suffix, impact) = match fails_alone(view, chain) {
+        true => (format!(" of {}", crate::text::data_group(chain.group)), "its keys are unavailable"),
+        false => (group_suffix(chain), "no requests can be served"),
+    };
     let (which, remedy) = match down.as_slice() {
         [] => ("", "Decide which replica you trust.".to_owned()),
         down => (" that is online", format!("Start {}, or decide which replica you trust.", list(down))),
@@ -113,7 +127,7 @@ fn all_quarantined(view: &ClusterView, chain: &v1::Chain) -> Option<v1::Reason> 
     let summary = format!("every replica{suffix}{which} is quarantined");
     let explanation =
         format!("A quarantined replica cannot become leader or serve reads. The log is retained. {remedy}");
-    let found = chain_finding(format!("{summary}, so no requests can be served; run {TAMPERLOCK} status"))
+    let found = chain_finding(format!("{summary}, so {impact}; run {TAMPERLOCK} status"))
         .level(level::BAD)
         .with_summary(format!("Unavailable: {summary}"), explanation)
         .with_command("Return the trusted replica to service unchanged:", repair_command(chain, "release", "TRUSTED"));

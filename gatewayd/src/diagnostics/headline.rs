@@ -66,7 +66,10 @@ pub(crate) fn headline(input: &DiagnosticInput<'_>, view: &ClusterView, diagnosi
         ),
         Verdict::NoQuorum if first.is_some_and(|cause| cause.code == CHAIN_MISMATCH) => {
             let title = first.map_or("", |reason| &reason.headline);
-            let text = "Reads and writes are blocked until a replica is back in service.";
+            let text = match diagnosis.quarantined_groups.is_empty() {
+                true => "Reads and writes are blocked until a replica is back in service.",
+                false => "Its keys are unavailable until a replica is back in service.",
+            };
             Headline::new(level::BAD, title, text)
         }
         Verdict::NoQuorum => from_first_reason(if has("STARTING") { UNKNOWN } else { level::BAD }).without_details(),

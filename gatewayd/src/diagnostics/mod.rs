@@ -156,6 +156,8 @@ pub(crate) struct Diagnosis {
     pub(crate) unstable: Vec<String>,
     /// Members that have a quarantined replica.
     pub(crate) quarantined: Vec<String>,
+    /// The groups of a split cluster whose keys are unavailable because all online voters are quarantined.
+    pub(crate) quarantined_groups: Vec<u64>,
     /// The status of the etcd API, if the cluster uses it.
     pub(crate) etcd: Option<v1::EtcdStatus>,
 }
@@ -252,6 +254,7 @@ pub(crate) fn diagnose(input: &DiagnosticInput<'_>, view: &ClusterView, report_f
         failures_tolerated,
         writes_blocked,
         unstable,
+        quarantined_groups: chains::quarantined_groups(view, &input.chains),
         quarantined: chains::quarantined_nodes(view, &input.chains),
         etcd,
     }

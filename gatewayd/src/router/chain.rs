@@ -201,10 +201,13 @@ impl Router {
         self.calls.chains().iter().any(|chain| chain.group == group)
     }
 
-    /// Returns whether a node has a quarantined replica.
-    pub(crate) fn is_quarantined(&self, node: NodeId) -> bool {
-        let chains = self.calls.chains();
-        chains.iter().any(|chain| is_quarantined(chain, node))
+    /// Returns whether a node has a quarantined replica that affects a group. PART-9: after a split, those of other
+    /// partitions do not.
+    pub(crate) fn is_quarantined(&self, node: NodeId, group: GroupId) -> bool {
+        let (chains, is_split) = (self.calls.chains(), self.is_partitioned());
+        chains
+            .iter()
+            .any(|chain| (chain.group == group || chain.group.is_meta() || !is_split) && is_quarantined(chain, node))
     }
 
     /// Returns the error for a request that needs a chain when there is none.

@@ -20,7 +20,7 @@ pub(crate) fn no_leader(view: &ClusterView, group: &GroupView) -> String {
     } else {
         format!("{} has no leader; down: {}", group.id, down.join(", "))
     };
-    if view.quarantine.is_some() {
+    if crate::view::is_affected_by_quarantine(view, group.id) {
         reason.push_str(
             "; this node's replica is in quarantine and cannot become leader (see maree-db-cli tamperlock status)",
         );

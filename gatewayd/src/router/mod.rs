@@ -46,11 +46,12 @@ use crate::limits::shutdown::Shutdown;
 use crate::limits::sizes::{check_length, page_size};
 use crate::peer::{CallError, Peers};
 use crate::telemetry::metrics::Hop;
+use crate::view::is_affected_by_quarantine;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::Config;
 use mareedb_ipc::once::Sessions;
 use mareedb_ipc::wire::view::ClusterView;
-use mareedb_ipc::wire::{GroupId, NodeId, Revision};
+use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, Revision};
 use read_index::ReadIndexes;
 use std::fmt::Arguments;
 use std::sync::Arc;
@@ -291,7 +292,8 @@ impl Router {
     /// cluster is forming, the replica is quarantined, or groups are starting.
     pub fn not_ready(&self) -> ApiError {
         let view = self.view();
-        if let Some(cause) = view.as_ref().and_then(|view| view.quarantine.as_ref()) {
+        let affected = view.as_ref().filter(|view| is_affected_by_quarantine(view, META_GROUP));
+        if let Some(cause) = affected.and_then(|view| view.quarantine.as_ref()) {
             return errors::quarantined(cause, self.is_bft());
         }
         let reason = match view {

@@ -1,7 +1,10 @@
 //! Keeps the outage of one partition from affecting requests for the others (PART-9).
 
+use super::errors::quarantined;
 use super::{AttemptError, Router};
-use crate::view::{cannot_elect, has_lost_majority};
+use crate::view::{cannot_elect, has_lost_majority, lacks_majority};
+use bytes::Bytes;
+use mareedb_api::ApiError;
 use mareedb_ipc::wire::{GroupId, META_GROUP};
 use mareedb_planted::planted;
 use parking_lot::Mutex;
@@ -66,8 +69,29 @@ impl Router {
 
     /// Runs `work`, but returns `None` as soon as `[start, end)` has an [outage](Router::has_outage).
     pub(crate) async fn unless_outage<T>(&self, start: &[u8], end: &[u8], work: impl Future<Output = T>) -> Option<T> {
+        self.unless(|| self.has_outage(start, end), work).await
+    }
+
+    /// Like [`Router::unless_outage`], but for a read, which also gives up on a leader that has lost its majority.
+    pub(super) async fn unless_majority_lost<T>(
+        &self,
+        ranges: &[(Bytes, Bytes)],
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
+        let is_lost = || {
+            self.view().is_some_and(|view| {
+                let partitions = ranges.iter().flat_map(|(start, end)| view.partitions_of(start, end));
+                let meta = view.group(META_GROUP).filter(|_| self.uses_tickets());
+                partitions.filter(|it| it.partition.is_some()).chain(meta).any(|group| lacks_majority(&view, group))
+            })
+        };
+        self.unless(is_lost, work).await
+    }
+
+    /// Runs `work` until a view meets `condition`.
+    async fn unless<T>(&self, condition: impl Fn() -> bool, work: impl Future<Output = T>) -> Option<T> {
         let (mut views, mut work) = (self.calls.watch_view(), std::pin::pin!(work));
-        while !self.has_outage(start, end) {
+        while !condition() {
             tokio::select! {
                 biased;
                 result = &mut work => return Some(result),
@@ -86,6 +110,12 @@ impl Router {
                 view.is_missing_data || partition.is_none_or(|partition| partition.is_quarantined)
             })
     }
+
+    /// Returns the error for a request that needs a replica whose [data this node lacks](Router::lacks_data_of).
+    pub(crate) fn no_data(&self) -> ApiError {
+        let cause = self.view().and_then(|view| view.quarantine.clone());
+        cause.map_or_else(|| self.not_ready(), |cause| quarantined(&cause, self.is_bft()))
+    }
 }
 
 #[cfg(test)]
@@ -93,12 +123,14 @@ mod tests {
     use super::*;
     use crate::auth::{Caller, ReadConsistency};
     use crate::daemons::tests::later;
+    use crate::router::errors::no_leader;
     use crate::router::tests::{TestNode, split_view, status_at};
     use mareedb_api::{ErrorCode, v1};
     use mareedb_config::Config;
     use mareedb_ipc::wire::gateway::FromConsensus;
     use mareedb_ipc::wire::partition::PartitionView;
     use mareedb_ipc::wire::stable::local_query::LocalQueryResponse;
+    use mareedb_ipc::wire::view::ClusterView;
     use std::task::Poll;
 
     #[tokio::test]
@@ -130,13 +162,22 @@ mod tests {
     async fn a_quarantine_leaves_the_other_partitions_readable() {
         let (mut node, mut view) = (TestNode::new(Config::default()), split_view());
         view.quarantine = Some("damaged".into());
-        for (at, is_quarantined) in [(1, true), (2, false)] {
+        for (at, is_quarantined) in [(1, true), (2, false), (3, false)] {
             view.groups[at].partition = Some(PartitionView { is_local: true, is_quarantined, ..Default::default() });
         }
-        node.consensus_sends(&FromConsensus::View(Box::new(view)));
+        node.consensus_sends(&FromConsensus::View(Box::new(view.clone())));
         let (router, intact) = (node.router.clone(), node.router.partition_of(b"z"));
         assert!(router.lacks_data_of(GroupId(1)) && !router.lacks_data_of(intact.group));
         let status = router.status_of(&intact, ReadConsistency::Linearizable, later());
         node.serve_queries(status, |_, _| Ok(LocalQueryResponse::Status(status_at(1)))).await.unwrap();
+        assert!(!router.lacks_data_of(mareedb_ipc::wire::ETCD_GROUP));
+
+        let blamed = |view: &ClusterView| {
+            Vec::from_iter(view.groups.iter().map(|group| no_leader(view, group).contains("quarantine")))
+        };
+        assert_eq!(blamed(&view), [false, true, false, false]);
+        assert!(router.no_data().message.contains("damaged") && !router.not_ready().message.contains("damaged"));
+        view.groups.remove(2);
+        assert_eq!(blamed(&view), [true; 3], "the groups of an unsplit cluster share one leader");
     }
 }

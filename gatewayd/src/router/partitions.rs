@@ -2,7 +2,7 @@
 //! common revision. That takes a ticket (`tickets`) or, below format level 5, a log entry that advances the clock.
 
 use super::errors::outcome_error;
-use super::{AttemptError, RETRY_DELAY, Router, TicketTime, unexpected_response};
+use super::{AttemptError, RETRY_DELAY, Router, unexpected_response};
 use crate::auth::ReadConsistency;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -214,9 +214,7 @@ impl Router {
     /// invented.
     pub(crate) async fn is_issued(&self, revision: Revision, deadline: Instant) -> Result<bool, ApiError> {
         if self.uses_tickets() {
-            return Ok(
-                revision <= self.highest_seen() || revision <= self.take_ticket(TicketTime::Any, deadline).await?
-            );
+            return self.confirm_revision(revision, deadline).await;
         }
         for fresh in [ReadConsistency::Local, ReadConsistency::Linearizable] {
             while revision > self.highest_seen() {

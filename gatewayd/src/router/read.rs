@@ -27,7 +27,7 @@ const AGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum duration of one call that waits for a future revision.
 const REVISION_WAIT: Duration = Duration::from_secs(1);
 /// The reader responds this long before a waiting call times out, reporting its newest applied revision.
-const RESPONSE_MARGIN: Duration = Duration::from_millis(50);
+pub(super) const RESPONSE_MARGIN: Duration = Duration::from_millis(50);
 
 /// Time allowed for this node to apply a new read index from the leader. Under load, the node learns of commits almost
 /// immediately.
@@ -123,6 +123,7 @@ impl Router {
         let trace = Trace::start(self, operation(query), key);
         let mut slot = Some(self.admit(kind)?);
         let (mut revision_slot, leader_wait) = (None, LeaderWait::new(self));
+        let mut no_quorum = None;
         loop {
             // Wait in short calls, because a reader holds each call until its deadline even if it is cancelled here.
             let (until, reader_until) = match revision_slot {
@@ -162,6 +163,8 @@ impl Router {
                     }
                     continue;
                 }
+                // The deadline may interrupt an attempt before it finds that the leader is still missing.
+                Err(_) if let Some(reason) = no_quorum.take() => AttemptError::NotProposed(ErrorCode::NoQuorum, reason),
                 Ok(Err(AttemptError::Uncertain)) | Err(_) => no_response(freshness == Freshness::Stale),
                 Ok(Err(not_proposed)) => leader_wait.limit(self.partition_of(key).group, not_proposed),
             };
@@ -170,6 +173,10 @@ impl Router {
             }
             trace.on_wait();
             self.wait_to_retry(retry_delay(&failure), deadline).await;
+            no_quorum = match failure {
+                AttemptError::NotProposed(ErrorCode::NoQuorum, reason) => Some(reason),
+                _ => None,
+            };
         }
     }
 
@@ -261,7 +268,7 @@ impl Router {
 
     /// Returns the error for a stale read while this node has no readable replica.
     fn no_replica(&self) -> ApiError {
-        let error = self.not_ready();
+        let error = self.no_data();
         if self.view().is_some_and(|view| view.quarantine.is_some()) {
             return error;
         }

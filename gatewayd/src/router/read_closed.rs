@@ -1,9 +1,9 @@
 //! Reads a partition of a split cluster at a revision that its own clock may not have reached (PART-10).
 
-use super::read::{APPLY_WAIT, ReplicaResult, read_timeout};
+use super::read::{APPLY_WAIT, RESPONSE_MARGIN, ReplicaResult, read_timeout};
 use super::trace::Trace;
 use super::{AttemptError, Freshness, Router};
-use mareedb_api::ApiError;
+use mareedb_api::ErrorCode;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::forwarded::{ReadError, ReadRequest, ReadResponse};
 use tokio::time::Instant;
@@ -24,14 +24,28 @@ impl Router {
     ) -> Result<ReplicaResult, AttemptError> {
         // Closing costs no more than a read index. Other reads first try to do without a leader.
         if freshness != Freshness::Linearizable || revision > self.highest_ticket() {
-            let result = self.read_replica(trace, read.clone(), freshness, awaits_revision, deadline).await?;
-            let retry = |error: ApiError| AttemptError::NotProposed(error.code, error.message);
-            if !is_future(&result) || !self.is_issued(revision, deadline).await.map_err(retry)? {
-                return Ok(result);
+            match self.read_replica(trace, read.clone(), freshness, awaits_revision, deadline).await {
+                Ok(result) if is_future(&result) => {
+                    // Give up early enough for the client to get the reason.
+                    let is_issued = self.confirm_revision(revision, deadline - RESPONSE_MARGIN).await;
+                    if !is_issued.map_err(|error| AttemptError::NotProposed(error.code, error.message))? {
+                        return Ok(result);
+                    }
+                }
+                // A read with bounded staleness has tried the leader, which a closed revision does not need.
+                Err(_) if self.last_closed(read.group).is_some_and(|closed| closed.revision >= revision) => {}
+                result => return result,
             }
-            self.cover_with_ticket(revision, deadline).await.map_err(retry)?;
         }
-        read.min_index = self.try_close(read.group, revision, deadline).await?.index;
+        let group = read.group;
+        let explain = |failure| match failure {
+            AttemptError::NotProposed(code @ ErrorCode::NoQuorum, reason) if freshness == Freshness::Stale => {
+                let need = format!("this node needs the leader of {group} to confirm its state at revision {revision}");
+                AttemptError::NotProposed(code, format!("{need}, even for a stale read: {reason}"))
+            }
+            failure => failure,
+        };
+        read.min_index = self.try_close(group, revision, deadline).await.map_err(explain)?.index;
         let result = self.read_from_index(trace, &read, deadline).await?;
         let Ok(Err(ReadError::FutureRevision { newest })) = result else {
             return Ok(result);

@@ -63,6 +63,10 @@ impl Router {
         deadline: Instant,
     ) -> Result<RangePage, ApiError> {
         let scan = query.as_sorted().ok_or_else(outdated)?;
+        // The state at a revision is the same on all replicas, so only one that has not reached it needs its leader.
+        if freshness == Freshness::Stale && scan.revision.is_some() && self.uses_tickets() && !self.lacks_data() {
+            return self.scan_at(query, &scan, (scan.revision, freshness), deadline).await.map(RangePage::Snapshot);
+        }
         let ranges = [(scan.start.clone(), scan.end.clone())];
         let snapshot = async {
             let revision = match scan.revision {
@@ -75,7 +79,7 @@ impl Router {
         if freshness != Freshness::Stale {
             return snapshot.await;
         }
-        if let Some(result) = self.unless_outage(&scan.start, &scan.end, snapshot).await {
+        if let Some(result) = self.unless_majority_lost(&ranges, snapshot).await {
             return result;
         }
         let oldest = self.clocks(&ranges, ReadConsistency::Local, deadline).await?.into_iter().min();

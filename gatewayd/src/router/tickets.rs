@@ -5,23 +5,30 @@ use super::outage::LeaderWait;
 use super::{AttemptError, Leader, PartitionRef, Router};
 use crate::auth::ReadConsistency;
 use crate::peer::frame::{Call, Reply};
+use crate::view::lacks_majority;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
-use mareedb_ipc::wire::{GroupId, META_GROUP, Revision};
+use mareedb_ipc::wire::view::ClusterView;
+use mareedb_ipc::wire::{GroupId, META_GROUP, Revision, era};
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tokio::time::Instant;
+
+/// The time for which this node's replicas are searched for a revision.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What this node has learned from its requests.
 #[derive(Default)]
 pub(super) struct Tickets {
-    /// The highest ticket that it has received. Only revisions up to a ticket may be closed.
+    /// The highest ticket that it has received, or a revision that came from a later one. Only revisions up to this one
+    /// may be closed, because all future tickets exceed it.
     highest: AtomicU64,
-    /// The highest closed revision of each partition, and the partition's term. A recovery reuses log indexes, so an
-    /// entry is ignored once the term has changed.
+    /// The highest closed revision of each partition, and the partition's era. A recovery reuses log indexes, so an
+    /// entry is ignored once the era has changed.
     closed: Mutex<HashMap<GroupId, (u64, Closed)>>,
     /// The partitions that are known to have reached the format level of tickets.
     raised: Mutex<HashSet<GroupId>>,
@@ -93,23 +100,77 @@ impl Router {
         self.take_ticket(TicketTime::Any, deadline).await
     }
 
+    /// Returns whether all future tickets are known to exceed `revision`. While the meta group is unavailable, this
+    /// node's replicas may show that, because a partition that uses tickets stays below the next one (PART-6).
+    async fn has_ticket_for(&self, revision: Revision, deadline: Instant) -> bool {
+        let is_down = |view: &ClusterView| {
+            view.group(META_GROUP).is_none_or(|it| it.leader.is_none() || lacks_majority(view, it))
+        };
+        if revision > self.highest_ticket() && self.view().is_some_and(|view| is_down(&view)) {
+            let until = deadline.min(Instant::now() + SEARCH_TIMEOUT);
+            for partition in self.partitions(b"", b"") {
+                if self.has_local_replica(partition.group)
+                    && !self.lacks_data_of(partition.group)
+                    && let Ok(status) = self.status_of(&partition, ReadConsistency::Local, until).await
+                    && status.level >= TICKET_LEVEL
+                {
+                    self.tickets.highest.fetch_max(status.revision.0, Ordering::Relaxed);
+                }
+            }
+        }
+        revision <= self.highest_ticket()
+    }
+
+    /// Returns whether a client's revision has been issued. If so, it may be closed afterwards.
+    pub(super) async fn confirm_revision(&self, revision: Revision, deadline: Instant) -> Result<bool, ApiError> {
+        if self.has_ticket_for(revision, deadline).await {
+            return Ok(true);
+        }
+        // The ticket exceeds every revision that this node has seen.
+        let ticket = self.take_ticket(TicketTime::Any, deadline).await.map_err(|error| {
+            let need = format!("this node needs the meta group to confirm that revision {revision} exists");
+            ApiError::new(error.code, format!("{need}: {}", error.message))
+        })?;
+        Ok(revision <= ticket)
+    }
+
+    /// WATCH-7: closes a confirmed revision for a watch that starts there. Returns `false` if an outage prevents that.
+    /// The watch can start nevertheless, because the writes after the outage take later tickets.
+    pub(crate) async fn close_for_watch(
+        &self,
+        ranges: &[(Bytes, Bytes)],
+        revision: Revision,
+        deadline: Instant,
+    ) -> Result<bool, ApiError> {
+        if let Some(result) = self.unless_majority_lost(ranges, self.advance_all(ranges, revision, deadline)).await {
+            return result.map(|()| true);
+        }
+        let level = |partition: PartitionRef| async move {
+            Ok(self.status_of(&partition, ReadConsistency::Local, deadline).await?.level)
+        };
+        if self.for_each_partition(ranges, deadline, level).await?.iter().all(|level| *level >= TICKET_LEVEL) {
+            return Ok(false);
+        }
+        self.advance_all(ranges, revision, deadline).await.map(|()| true)
+    }
+
     /// Takes a ticket unless this node has one that is at least `revision`, which a partition must have issued.
     pub(crate) async fn cover_with_ticket(&self, revision: Revision, deadline: Instant) -> Result<(), ApiError> {
-        if revision > self.highest_ticket() {
+        if !self.has_ticket_for(revision, deadline).await {
             self.observe_revision(revision);
             self.take_ticket(TicketTime::Any, deadline).await?;
         }
         Ok(())
     }
 
-    fn term_of(&self, group: GroupId) -> Option<u64> {
-        Some(self.view()?.group(group)?.term)
+    fn era_of(&self, group: GroupId) -> Option<u64> {
+        Some(era(self.view()?.group(group)?.term))
     }
 
     /// Returns the highest revision that this node knows to be closed in a partition.
     pub(crate) fn last_closed(&self, group: GroupId) -> Option<Closed> {
-        let (term, closed) = *self.tickets.closed.lock().get(&group)?;
-        (self.term_of(group) == Some(term)).then_some(closed)
+        let (era, closed) = *self.tickets.closed.lock().get(&group)?;
+        (self.era_of(group) == Some(era)).then_some(closed)
     }
 
     /// Closes at least `revision`, which must have been issued, in a partition.
@@ -138,7 +199,7 @@ impl Router {
         if let Some(closed) = self.last_closed(group).filter(|closed| closed.revision >= revision) {
             return Ok(closed);
         }
-        let (term, leader, revision) = (self.term_of(group), self.leader_of(group)?, self.highest_ticket());
+        let (era, leader, revision) = (self.era_of(group), self.leader_of(group)?, self.highest_ticket());
         let response = pin!(async {
             match &leader {
                 Leader::Local => Ok(self.calls.close(group, revision).await),
@@ -150,10 +211,54 @@ impl Router {
         });
         let index = self.unless_leader_changes(group, &leader, response).await?.map_err(consensus_error)?;
         let (closed, mut all) = (Closed { revision, index }, self.tickets.closed.lock());
-        let term = term.unwrap_or_default();
-        if all.get(&group).is_none_or(|(known_term, known)| *known_term != term || known.revision < revision) {
-            all.insert(group, (term, closed));
+        let era = era.unwrap_or_default();
+        if all.get(&group).is_none_or(|(known_era, known)| *known_era != era || known.revision < revision) {
+            all.insert(group, (era, closed));
         }
         Ok(closed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemons::tests::later;
+    use crate::router::tests::{TestNode, split_view, status_at};
+    use mareedb_config::Config;
+    use mareedb_ipc::wire::gateway::FromConsensus;
+    use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, ReplicaStatus};
+    use mareedb_ipc::wire::{NodeId, ReplicaId};
+
+    #[tokio::test]
+    async fn part_10_a_revision_stays_closed_after_an_election_but_not_after_a_recovery() {
+        let (mut node, mut view, group) = (TestNode::new(Config::default()), split_view(), GroupId(2));
+        node.consensus_sends(&FromConsensus::View(Box::new(view.clone())));
+        let router = node.router.clone();
+        let close = router.close(group, Revision(5), later());
+        let closed = node.serve_queries(close, |_, _| Ok(LocalQueryResponse::Status(status_at(1)))).await.unwrap();
+        for (term, expected) in [(2, Some(closed)), (1 << 32, None)] {
+            view.groups[2].term = term;
+            node.consensus_sends(&FromConsensus::View(Box::new(view.clone())));
+            assert_eq!(router.last_closed(group), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn without_the_meta_group_only_a_replica_that_uses_tickets_confirms_a_revision() {
+        let (mut node, mut view) = (TestNode::new(Config::default()), split_view());
+        // The leader is still shown, but the only other voter is down.
+        view.groups[0].replicas = vec![(ReplicaId(1), NodeId(1), true), (ReplicaId(2), NodeId(2), true)];
+        view.members[1].online = false;
+        node.consensus_sends(&FromConsensus::View(Box::new(view)));
+        let router = node.router.clone();
+        for (level, revision, expected) in [(4, 9, false), (5, 10, false), (5, 9, true)] {
+            let status = LocalQueryResponse::Status(ReplicaStatus { level, ..status_at(9) });
+            let has_ticket = router.has_ticket_for(Revision(revision), later());
+            assert_eq!(node.serve_queries(has_ticket, |_, _| Ok(status.clone())).await, expected);
+        }
+        assert_eq!(router.confirm_revision(Revision(9), later()).await, Ok(true));
+        assert_eq!(router.unless_majority_lost(&[], std::future::pending::<()>()).await, None);
+        let error = router.confirm_revision(Revision(10), Instant::now()).await.unwrap_err();
+        assert!(error.message.contains("needs the meta group to confirm that revision 10 exists"), "{error}");
     }
 }

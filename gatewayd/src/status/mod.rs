@@ -52,7 +52,7 @@ pub(crate) fn cluster(view: &ClusterView, diagnosis: Diagnosis, chains: &[v1::Ch
         bft_mode: view.bft.is_some(),
         bft: view.bft.is_some().then(|| crate::service::bft::document(view, chains)),
         members: view.members.iter().map(|one| member(view, one, leader, &diagnosis.quarantined)).collect(),
-        groups: view.groups.iter().map(|group| group_status(view, group)).collect(),
+        groups: view.groups.iter().map(|group| group_status(view, group, &diagnosis.quarantined_groups)).collect(),
         observed_by: view.me.name.clone(),
         notices: diagnosis.notices,
         etcd: diagnosis.etcd,
@@ -84,7 +84,7 @@ fn member(view: &ClusterView, member: &MemberView, leader: Option<NodeId>, quara
     }
 }
 
-fn group_status(view: &ClusterView, group: &GroupView) -> v1::Group {
+fn group_status(view: &ClusterView, group: &GroupView, quarantined: &[u64]) -> v1::Group {
     let name = |id: NodeId| match view.member(id) {
         Some(member) => member.name.clone(),
         None => id.to_string(),
@@ -101,7 +101,8 @@ fn group_status(view: &ClusterView, group: &GroupView) -> v1::Group {
         start: group.range.start.clone(),
         end: group.range.end.clone(),
         epoch: group.range.epoch,
-        leader: group.leader.map(name),
+        // A quarantined replica may win an election, but it serves no requests.
+        leader: group.leader.filter(|_| !quarantined.contains(&group.id.0.into())).map(name),
         term: group.term,
         commit_index: group
             .local

@@ -26,7 +26,7 @@ pub struct ClusterView {
     pub members: Vec<MemberView>,
     /// Whether this node was added to the cluster and has not received all data yet.
     pub is_missing_data: bool,
-    /// The reason why a replica on this node is in quarantine, if one is. The node is not ready while this is set.
+    /// The reason why a replica on this node is in quarantine, if one is.
     pub quarantine: Option<String>,
     /// The replication groups known to this node: the meta group, the partitions in key order, and the etcd group.
     pub groups: Vec<GroupView>,

@@ -3,7 +3,7 @@
 
 use crate::partitions::client_at;
 use crate::support::{TIMEOUT, TestCluster, healthy, is_degraded_by, stop_and_verify, test_cluster};
-use crate::support::{code_and_text, kill_and_await_daemons, stop};
+use crate::support::{cli_at, code_and_text, kill_and_await_daemons, poll_until, run_ok, stop};
 use http::Method;
 use mareedb_ipc::wire::stable::command::Rules;
 use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
@@ -142,6 +142,15 @@ async fn assert_serves_all_keys(node: &Node) {
     }
 }
 
+/// Repeats a command until it succeeds, and returns its output.
+pub async fn await_success(node: &Node, arguments: &[&str]) -> String {
+    poll_until(async || match cli_at(node, arguments) {
+        (0, text) => Ok(text),
+        (_, text) => Err(format!("{arguments:?}: {text}")),
+    })
+    .await
+}
+
 async fn post(node: &Node, path: &str) {
     let mut client = node.client();
     let response = client.request(Method::POST, path, &[], bytes::Bytes::new(), TIMEOUT);
@@ -273,6 +282,58 @@ async fn two_corrupt_replicas_wait_for_an_operator_while_the_third_serves() {
         await_rebuilt(&testbed, index).await;
         assert_serves_all_keys(&testbed.cluster.nodes[index]).await;
     }
+}
+
+/// PART-9: the first partition is quarantined on two nodes, and then on all three.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quarantined_partition_affects_only_its_own_keys() {
+    let mut testbed = healthy(test_cluster(3, "")).await;
+    run_ok(&testbed.cluster.nodes[0], &["partition", "split", "p"]);
+    fill(&testbed).await;
+    let nodes = &mut testbed.cluster.nodes;
+    client_at(&nodes[0]).put("z", "v").await.unwrap();
+    let is_quarantined = |chain: &Value, index: usize| chain["nodes"][index]["quarantine"].is_object();
+    nodes[..2].iter_mut().for_each(stop);
+    for (index, node) in nodes[..2].iter_mut().enumerate() {
+        // The first node's table cannot be opened.
+        corrupt_table(node, if index == 0 { 30 } else { 300_000 });
+    }
+    for index in [1, 0] {
+        nodes[index].start().unwrap();
+        await_chain(&nodes[index], |chain| is_quarantined(chain, index)).await;
+    }
+    for node in &nodes[..2] {
+        poll_until(async || {
+            let response = node.client().get("/readyz").await.unwrap();
+            (response.status == 200).then_some(()).ok_or(format!("{response:?}"))
+        })
+        .await;
+        assert!(cli_at(node, &["get", "old-1", "--stale"]).1.contains("quarantine"));
+        await_success(node, &["cluster", "transfer-leadership", "--to", &node.name]).await;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let file = |name| dir.path().join(name).to_string_lossy().into_owned();
+    assert!(await_success(&nodes[1], &["backup", &file("whole")]).await.contains(&format!(" {} keys", KEYS + 1)));
+
+    corrupt_table(&nodes[2], 300_000);
+    await_chain(&nodes[1], |chain| is_quarantined(chain, 2)).await;
+    let status = cli_at(&nodes[1], &["cluster", "status"]).1;
+    assert!(status.contains("every replica of partition 1 is quarantined, so its keys are unavailable"), "{status}");
+    assert!(status.contains("except the following.\nUnavailable: partition 1 (keys before p)"), "{status}");
+    let text = await_success(&nodes[1], &["backup", "--partial", &file("partial")]).await;
+    assert!(text.contains("PARTIAL: it lacks keys before p"), "{text}");
+
+    // The meta group can still drop a voter.
+    nodes[0].kill9().unwrap();
+    let remove = "/v1/cluster/nodes/node1?force=true";
+    poll_until(async || {
+        let response = nodes[1].client().request(Method::DELETE, remove, &[], bytes::Bytes::new(), TIMEOUT).await;
+        let status = nodes[1].get_json("/v1/cluster").await.unwrap();
+        let mut replicas = status["groups"][0]["replicas"].as_array().unwrap().iter();
+        let votes = replicas.any(|replica| replica["node"] == "node1" && replica["kind"] == "voter");
+        if votes { Err(format!("{response:?} {status}")) } else { Ok(()) }
+    })
+    .await;
 }
 
 /// TL-2: an attacker who knows the file formats removes a write from one node's history and keeps all checksums valid.

@@ -2,6 +2,7 @@
 
 use super::leases::{grant, put_with};
 use super::{await_partitions, cli, client_at, run_ok};
+use crate::cluster::healing::await_success;
 use crate::support::{TIMEOUT, TestCluster, healthy, poll_until, test_cluster, test_cluster_at};
 use mareedb_api::v1::{self, PartitionStatus};
 use mareedb_client::backup::Writer;
@@ -49,6 +50,14 @@ async fn await_output(node: &Node, arguments: &[&str], expected: &str) -> String
     .await
 }
 
+/// Reads a key at a revision from a node's own replica, and returns the body of the response.
+async fn stale_read(node: &Node, key: &str, revision: u64) -> Result<String, String> {
+    let path = format!("/v1/kv/{key}?consistency=stale&revision={revision}&timeout_ms=500");
+    let response = node.client().get(&path).await.unwrap();
+    let body = String::from_utf8_lossy(&response.body).into_owned();
+    if response.status == 200 { Ok(body) } else { Err(body) }
+}
+
 /// Checks that node1 shows partition 2, of which it has no replica.
 async fn check_screens(node: &Node) {
     assert!(run_ok(node, &["cluster", "status"]).contains("any one zone is tolerated (zone node1-rack: node1;"));
@@ -72,7 +81,11 @@ async fn check_other_partitions(node: &Node) {
     assert_eq!(client.get("y").await.unwrap(), None);
 
     // The key is newer than anything in partition 2, and is on the list's second page.
-    client.put("u", "1").await.unwrap();
+    let revision = client.put("u", "1").await.unwrap();
+    let error = stale_read(node, "n", revision).await.unwrap_err();
+    assert!(error.contains("NO_QUORUM") && error.contains("needs the leader of partition 2"), "{error}");
+    let watch = v1::WatchRequest { ranges: vec![prefix("n")], from_revision: revision, ..Default::default() };
+    drop(client.watch_by(watch).await.unwrap());
     poll_until(async || {
         let consistency = v1::Consistency::Stale.into();
         let mut request = v1::RangeRequest { start: "m".into(), consistency, limit: 1, ..Default::default() };
@@ -128,10 +141,14 @@ async fn a_cluster_that_loses_three_of_five_nodes_is_recovered_group_by_group() 
     }
     poll_until(async || client.get("b").await.unwrap().map_or(Ok(()), |_| Err("the lease has not ended".into()))).await;
 
+    let revision = client_at(&nodes[1]).put("z", "later").await.unwrap();
+    await_output(&nodes[2], &["get", "z", "--stale"], "later").await;
     nodes[0].kill9().unwrap();
     for node in &nodes[1..3] {
         await_output(node, &["cluster", "status"], "2/5 online").await;
     }
+    // Another partition's revision is read without the meta group.
+    assert_eq!(poll_until(async || stale_read(&nodes[2], "n", revision).await).await, "kept");
     let plan = await_output(&nodes[2], &["partition", "recover", "meta"], "--lost node1,node4,node5").await;
     let best = nodes.iter().find(|node| plan.contains(&format!("from {}", node.name))).unwrap();
     run_ok(best, &["partition", "recover", "meta", "--lost", "node1,node4,node5"]);
@@ -158,11 +175,12 @@ async fn rec_7_a_split_that_the_survivors_of_the_meta_group_have_missed_is_compl
     }
     let network = Network::new(5).unwrap();
     let mut testbed = restored_layout(test_cluster_at(network.placements())).await;
-    if testbed.cluster.leader().await.unwrap() != 0 {
-        run_ok(&testbed.cluster.nodes[0], &["cluster", "transfer-leadership", "--to", "node1"]);
-    }
     let nodes = &mut testbed.cluster.nodes;
+    await_success(&nodes[0], &["cluster", "transfer-leadership", "--to", "node1"]).await;
     run_ok(&nodes[0], &["partition", "move", "2", "--leader", "node3"]);
+    for node in &nodes[3..] {
+        await_partitions(node, "the last change before the split", |all| all.len() == 3 && all[1].leader_pinned).await;
+    }
     for key in ["n", "s"] {
         client_at(&nodes[0]).put(key, "kept").await.unwrap();
     }
@@ -170,15 +188,24 @@ async fn rec_7_a_split_that_the_survivors_of_the_meta_group_have_missed_is_compl
     for (from, to) in [(0, 3), (0, 4), (3, 0), (4, 0)] {
         network.switch.change(from, to, |link| link.cut = true);
     }
-    let split = "/v1/cluster/partitions/split?key=p&timeout_ms=1000";
-    nodes[0].client().request(http::Method::POST, split, &[], Default::default(), TIMEOUT).await.unwrap();
-    poll_until(async || nodes[2].log_tail().contains("at=p").then_some(()).ok_or(nodes[2].log_tail())).await;
+    // The request never completes, because only node3 can start the new partition.
+    let split = async {
+        loop {
+            let (mut client, path) = (nodes[0].client(), "/v1/cluster/partitions/split?key=p");
+            let response = client.request(http::Method::POST, path, &[], Default::default(), TIMEOUT).await.unwrap();
+            assert_ne!(response.status, 200, "the survivors have received the record");
+        }
+    };
+    let has_committed = |node: &Node| std::fs::read_to_string(&node.log).unwrap().contains("at=p");
+    tokio::select! {
+        () = split => {}
+        () = poll_until(async || nodes[2..].iter().any(has_committed).then_some(()).ok_or(nodes[2].log_tail())) => {}
+    }
     nodes[..3].iter_mut().for_each(|node| node.kill9().unwrap());
 
     let plan = await_output(&nodes[3], &["partition", "recover", "meta"], "--lost node1,node2,node3").await;
     let best = nodes.iter().find(|node| plan.contains(&format!("from {}", node.name))).unwrap();
-    await_output(best, &["partition", "recover", "meta"], "--lost node1,node2,node3").await;
-    run_ok(best, &["partition", "recover", "meta", "--lost", "node1,node2,node3"]);
+    await_success(best, &["partition", "recover", "meta", "--lost", "node1,node2,node3"]).await;
     for key in ["n", "s"] {
         await_output(best, &["get", key], "kept").await;
         client_at(best).put(key, "written").await.unwrap();

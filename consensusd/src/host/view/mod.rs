@@ -83,11 +83,13 @@ pub fn lags<'a>(replicas: impl Iterator<Item = &'a Replica>, ages: &EntryAges, n
 pub fn view(sources: &Sources<'_>) -> ClusterView {
     let mut groups: Vec<GroupView> = common(sources).map(|replica| group(sources, replica.group(), replica)).collect();
     let mut have_leaders = groups.iter().all(|group| group.leader.is_some());
+    let mut is_intact = sources.quarantine.is_none();
     if let Some(metadata) = sources.metadata.filter(|metadata| !metadata.partitions.is_empty()) {
         let partitions = partitions::views(sources, metadata);
-        // A single partition without a majority must not take the node out of its load balancer.
-        have_leaders &= !metadata.has_native_records()
-            || partitions.iter().any(|group| !group.id.is_etcd() && group.leader.is_some());
+        // PART-9: one partition without a majority or in quarantine must not take the node out of its load balancer.
+        let native = || partitions.iter().filter(|group| !group.id.is_etcd());
+        have_leaders &= !metadata.has_native_records() || native().any(|group| group.leader.is_some());
+        is_intact |= native().count() > 1 && native().flat_map(|group| &group.partition).any(|it| !it.is_quarantined);
         groups.extend(partitions);
     }
     let partition_settings = sources.metadata.map(|metadata| metadata.placement).unwrap_or_default();
@@ -102,7 +104,7 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
     let is_missing_data = is_missing_data(sources);
     ClusterView {
         me: sources.me.clone(),
-        ready: sources.ready && !is_missing_data && sources.quarantine.is_none() && have_leaders,
+        ready: sources.ready && !is_missing_data && is_intact && have_leaders,
         forming: sources.bootstrap.and_then(Bootstrap::forming),
         blocked: sources.rejection.or_else(|| sources.bootstrap.and_then(Bootstrap::rejection)).cloned(),
         has_metadata: sources.metadata.is_some(),

@@ -226,7 +226,7 @@ fn check_drained(
     let impairment = |(id, record): &(&NodeId, &MemberRecord)| {
         let observed = observed.get(id).filter(|observed| observed.is_responsive())?;
         let is_drained = observed.report.as_ref().is_some_and(|report| report.is_draining);
-        let reason = if is_drained { "is drained" } else { observed.has_only_log.then_some("is in quarantine")? };
+        let reason = if is_drained { "is drained" } else { observed.has_quarantine.then_some("is in quarantine")? };
         Some(format!("{} {reason}", record.info.name))
     };
     let impaired: Vec<String> = staying.iter().filter_map(impairment).collect();

@@ -270,3 +270,12 @@ fn removal_is_rejected_if_the_quorum_would_need_a_drained_member() {
         );
     }
 }
+
+#[test]
+fn removal_is_rejected_if_the_quorum_would_need_a_quarantined_partition() {
+    let metadata = metadata_of(3);
+    let mut observed = all_healthy(&metadata);
+    observed.get_mut(&NodeId(3)).unwrap().has_quarantine = true;
+    let error = remove(&metadata, &observed, &voters(&[1, 2, 3]), "node1", false).unwrap_err();
+    assert!(error.message.ends_with("node3 is in quarantine"), "{error:?}");
+}

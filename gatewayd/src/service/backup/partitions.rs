@@ -4,7 +4,7 @@
 
 use super::{BackupService, etcd, layout, to_message};
 use crate::auth::ReadConsistency;
-use crate::router::{PartitionRef, local_query_error, outdated, unexpected_response};
+use crate::router::{Leader, PartitionRef, local_query_error, outdated, unexpected_response};
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::stable::forwarded::ReadError;
@@ -121,7 +121,14 @@ impl BackupService {
         deadline: Instant,
     ) -> Result<Pins, ApiError> {
         let (backup, list) = (RandomId::generate(), crate::service::partitions::list(&self.router)?);
-        let is_missing = |it: &v1::PartitionStatus| request.partial && it.leader.is_none();
+        let view = self.router.view().ok_or_else(|| self.router.not_ready())?;
+        // A quarantined replica leads only if no other can.
+        let has_intact_leader = |it: &v1::PartitionStatus| {
+            let leader = view.member_named(it.leader.as_ref()?)?;
+            Some(!self.router.is_quarantined(leader.id, GroupId(it.id.try_into().ok()?)))
+        };
+        let is_missing = |it: &v1::PartitionStatus| request.partial && has_intact_leader(it) != Some(true);
+        let etcd_missing = list.etcd.as_ref().is_some_and(is_missing);
         let included = list.partitions.iter().filter(|it| !is_missing(it));
         let all: Vec<_> = included.map(|it| (it.start.clone(), it.end.clone())).collect();
         if all.is_empty() {
@@ -132,8 +139,11 @@ impl BackupService {
             // The revision is closed. If the partition's clock is lower, it has no write between the two (PART-10).
             let latest = self.router.status_of(&part, ReadConsistency::Linearizable, deadline).await?.revision;
             let revision = if self.router.uses_tickets() { revision.min(latest) } else { revision };
-            let (group, epoch, node) =
-                (part.group, part.range.epoch, self.router.node_for(part.group).ok_or_else(outdated)?);
+            let (group, epoch) = (part.group, part.range.epoch);
+            let node = match self.router.leader_of(group) {
+                Ok(Leader::Remote(leader, _)) if self.router.lacks_data_of(group) => leader,
+                _ => self.router.node_for(group).ok_or_else(outdated)?,
+            };
             let local_query =
                 LocalQuery { group, epoch, min_index, kind: LocalQueryKind::PinBackup { backup, revision } };
             match self.router.query_node(node, local_query, false, deadline.min(Instant::now() + QUERY_TIMEOUT)).await {
@@ -157,7 +167,7 @@ impl BackupService {
 
         let is_plain = list.partitions.len() == 1 && list.replication_factor.is_none();
         let partitions = list.partitions.iter().filter(|_| !is_plain).map(describe).collect();
-        let (mut etcd, etcd_missing) = (None, list.etcd.as_ref().is_some_and(is_missing));
+        let mut etcd = None;
         // This is decided after the native pins, so that a restore that has just completed is included as a whole.
         if has_etcd && !etcd_missing && self.includes_etcd(request.supports_etcd, deadline).await? {
             // LIN-1: storaged cannot check this pin against `revision`, so only the index excludes a replica that

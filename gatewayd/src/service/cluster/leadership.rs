@@ -69,13 +69,13 @@ impl ClusterAdmin {
         let leader = view.group(META_GROUP).and_then(|meta| meta.leader);
         let members = view.members.iter();
         let mut followers = members.filter(|it| it.voter && Some(it.id) != leader);
-        followers.clone().next().is_some() && followers.all(|it| self.router.is_quarantined(it.id))
+        followers.clone().next().is_some() && followers.all(|it| self.router.is_quarantined(it.id, META_GROUP))
     }
 
     /// Returns the reason and remedy if a member cannot lead because it has a quarantined replica. See also
     /// [`ineligibility`].
     fn quarantine_ineligibility(&self, member: &MemberView) -> Option<(String, String)> {
-        self.router.is_quarantined(member.id).then(|| {
+        self.router.is_quarantined(member.id, META_GROUP).then(|| {
             let reason = format!("{} cannot become leader: its replica is in quarantine", member.name);
             (reason, QUARANTINE_REMEDY.to_owned())
         })

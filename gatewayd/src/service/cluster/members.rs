@@ -345,7 +345,7 @@ impl ClusterAdmin {
     /// Returns the reason why a member is needed for a quorum, or `None` if it is not. Members that lag by more than
     /// `lag_ms_max` do not count towards the quorum.
     fn quorum_risk(&self, view: &ClusterView, id: NodeId, lag_ms_max: u64) -> Option<String> {
-        let impairment = |member: &MemberView| {
+        let impairment = |member: &MemberView, group| {
             let is_healthy = view
                 .bft
                 .as_ref()
@@ -355,20 +355,20 @@ impl ClusterAdmin {
                 _ if member.disk_stalled => "has a stalled disk",
                 _ if member.draining => "is drained",
                 _ if member.leaving => "is being removed",
-                _ if self.router.is_quarantined(member.id) => "is in quarantine",
+                _ if self.router.is_quarantined(member.id, group) => "is in quarantine",
                 _ if !is_healthy || member.lag_ms.is_some_and(|lag| lag > lag_ms_max) => "is lagging",
                 _ => return None,
             })
         };
         let group = view.groups.iter().find(|group| {
             let (available, quorum) =
-                count_voters(view, group, |member| member.id != id && impairment(member).is_none());
+                count_voters(view, group, |member| member.id != id && impairment(member, group.id).is_none());
             available < quorum
         })?;
         let mut details = vec![group.id.to_string()];
         let others = group.replicas.iter().filter(|(_, node, votes)| *votes && *node != id);
         let others = others.filter_map(|(_, node, _)| view.member(*node));
-        details.extend(others.filter_map(|member| Some(format!("{} {}", member.name, impairment(member)?))));
+        details.extend(others.filter_map(|member| Some(format!("{} {}", member.name, impairment(member, group.id)?))));
         let name = view.member(id).map_or("it", |member| member.name.as_str());
         Some(format!("without {name}, too few members would remain for a write quorum ({})", details.join("; ")))
     }

@@ -18,6 +18,10 @@ impl EtcdService {
     pub(crate) async fn check_health(&self, fresh: ReadConsistency, deadline: Instant) -> Result<(), ApiError> {
         if fresh == ReadConsistency::Linearizable {
             self.router.check_ready()?;
+            // A node with several partitions stays ready, but could not serve the watches of etcd clients.
+            if self.router.lacks_data_of(ETCD_GROUP) {
+                return Err(self.router.no_data());
+            }
         }
         if self.router.view().is_none_or(|view| view.group(ETCD_GROUP).is_none()) {
             let reason = "the etcd key space does not exist yet; maree-db-cli cluster status shows why";

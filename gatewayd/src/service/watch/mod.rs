@@ -205,6 +205,10 @@ async fn start_revisions(
     if !service.router.is_issued(from, deadline).await? {
         return Err(unknown_revision(from, service.router.highest_seen()));
     }
+    if service.router.uses_tickets() {
+        let is_closed = service.router.close_for_watch(ranges, from, deadline).await?;
+        return Ok((from, if is_closed { from } else { newest }));
+    }
     // WATCH-7: bring all partitions to `from`, or a later write could get an earlier revision.
     service.router.advance_all(ranges, from, deadline).await?;
     Ok((from, from))

@@ -109,7 +109,7 @@ impl Feeds {
         loop {
             let parts = self.space.partitions_of(&self.router, query.filter.ranges());
             if parts.iter().any(|part| self.router.lacks_data_of(part.group)) {
-                return Err(self.router.not_ready());
+                return Err(self.router.no_data());
             }
             match self.try_changes(&query, false, deadline).await {
                 Ok(aged) => return Ok(aged),
@@ -119,7 +119,12 @@ impl Feeds {
                     | ReadError::Storage(_)
                     | ReadError::WrongEpoch { .. },
                 )) if Instant::now() < deadline => self.router.wait_to_retry(super::feed::RETRY_DELAY, deadline).await,
-                Err(error) => return Err(local_query_error(error)),
+                Err(error) => {
+                    if error == not_yet() && parts.len() > 1 {
+                        self.space.check_leaders(&self.router, query.filter.ranges())?;
+                    }
+                    return Err(local_query_error(error));
+                }
             }
         }
     }

@@ -10,7 +10,7 @@ use crate::host::raft::leadership::policy::LeaderPolicy;
 use crate::host::tamperlock::TamperLock;
 use crate::members::{InitialCluster, Metadata, NodeState, Observation, Observations};
 use crate::partitions::leaders::Leaders;
-use mareedb_ipc::wire::NodeId;
+use mareedb_ipc::wire::{META_GROUP, NodeId};
 use std::collections::BTreeMap;
 
 /// What the coordinator remembers of a node from earlier observations.
@@ -47,7 +47,7 @@ impl Observer<'_> {
             let NodeHistory { last_online_at, last_available_at, fit_since } = history
                 .entry(id)
                 .or_insert(NodeHistory { last_online_at: now, last_available_at: now, fit_since: None });
-            let mut observed = self.observe(id, *last_online_at, now);
+            let mut observed = self.observe(metadata, id, *last_online_at, now);
             if observed.silence_ms.is_some() {
                 observed.offline_ms = 0;
                 *last_online_at = now;
@@ -71,7 +71,7 @@ impl Observer<'_> {
     }
 
     /// Returns the currently observed state of a node.
-    fn observe(&self, id: NodeId, last_online_at: u64, now: u64) -> Observation {
+    fn observe(&self, metadata: &Metadata, id: NodeId, last_online_at: u64, now: u64) -> Observation {
         let node = self.health.observe(self.io, self.cluster, id, last_online_at, now);
         let mut observed = Observation { is_caught_up: true, follows: true, ..node };
         for replica in self.groups.common() {
@@ -86,8 +86,13 @@ impl Observer<'_> {
             observed.follows &= is_caught_up || !is_present;
             observed.has_replicas |= is_present || !is_committed(&status);
         }
-        // MEM-5: a replica that has the log but no usable state is not caught up.
-        let has_state = !self.tamperlock.is_quarantined(id);
+        // MEM-5: a replica that has the log but no usable state is not caught up. PART-9: after a split, the
+        // partitions' leaders report this for their own replicas.
+        observed.has_quarantine = self.tamperlock.is_quarantined(id);
+        let has_state = match metadata.native_partitions().nth(1) {
+            Some(_) => !self.tamperlock.is_quarantined_in(META_GROUP, id),
+            None => !observed.has_quarantine,
+        };
         let has_log = observed.is_caught_up || Some(id) == self.cluster.my_id();
         Observation { has_only_log: has_log && !has_state, is_caught_up: has_log && has_state, ..observed }
     }

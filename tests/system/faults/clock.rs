@@ -91,15 +91,29 @@ async fn a_leader_whose_clock_is_known_to_be_ahead_uses_its_peers_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "runs in ./test --long"]
 async fn a_quarantined_partition_does_not_keep_the_meta_group_on_a_clock_that_is_ahead() {
     let testbed = healthy(test_cluster_of(server_with_faults(), 3, "")).await;
     run_ok(&testbed.cluster.nodes[0], &["partition", "split", "p"]);
     quarantine_all_nodes(&testbed).await;
-    let leader = poll_until(async || testbed.cluster.leader().await.ok_or("no leader".into())).await;
-    put_file(&testbed.cluster.nodes[leader], "clock", &DAY_MS.to_string());
+    // Returns the number of failed transfers that a node has reported since its last successful one for this cause.
+    let warnings = |node: &Node, cause: &str| {
+        let log = std::fs::read_to_string(&node.log).unwrap();
+        let recent = log.rsplit(&format!("{cause}: transferring leadership")).next().unwrap();
+        recent.matches(&format!("{cause}, but leadership cannot be transferred")).count()
+    };
+    let (nodes, causes) = (&testbed.cluster.nodes, ["a replica is in quarantine", "the clock is ahead"]);
+    let is_stuck = |node: &Node| warnings(node, causes[0]) > 0;
+    let leader = poll_until(async || nodes.iter().position(is_stuck).ok_or("no transfer has failed".into())).await;
+    make_leader(&testbed, leader).await;
+    let node = &nodes[leader];
+    put_file(node, "clock", &DAY_MS.to_string());
     poll_until(async || testbed.cluster.leader().await.filter(|now| *now != leader).ok_or("it still leads".into()))
         .await;
+    // The node keeps the quarantined partition, so both kinds of transfer fail until its clock is correct again.
+    poll_until(async || (warnings(node, causes[1]) > 0).then_some(()).ok_or(node.log_tail())).await;
+    put_file(node, "clock", "0");
+    await_clock_metric(node, 0).await;
+    assert_eq!(causes.map(|cause| warnings(node, cause)), [1, 1], "{}", node.log_tail());
 }
 
 /// ONCE-1, LIN-3: a leader whose clock jumps a day ahead transfers its leadership. Neither revisions nor expiry follow

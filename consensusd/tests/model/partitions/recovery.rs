@@ -69,3 +69,29 @@ fn rec_7_a_recovered_meta_group_does_not_reuse_the_id_of_a_lost_split() {
     assert!(next.cluster.next_group > lost_child, "REC-7");
     assert_eq!(meta_recovery::remove_lost(&next, &model.observations), None);
 }
+
+#[test]
+fn rec_7_each_lost_split_is_recorded_at_the_end_of_its_parent() {
+    let mut metadata = five_replicas().metadata;
+    // The partition's latest split was rejected, and an earlier one created partition 7.
+    let mut state = PartitionState {
+        group: GROUP,
+        level: 5,
+        range: mareedb_ipc::wire::stable::log::KeyRange { start: "".into(), end: "m".into(), epoch: 7 },
+        bytes: 0,
+        last_split: Some((GroupId(8), Some(SplitRejection::OnExpiry))),
+        is_splitting: false,
+        is_sweeping: false,
+        cloneable_children: vec![GroupId(7)],
+        ticket_clock: None,
+    };
+    // The copy of the parent from which partition 9 could be cloned is gone.
+    for (child, parent) in [(7, Some(GROUP)), (9, None)] {
+        state.range.epoch = child.into();
+        let split = meta_recovery::unrecorded_split(&metadata, &state).expect("REC-7");
+        meta_recovery::record_split(&mut metadata, NodeId(1), &split);
+        let record = &metadata.partitions[&GroupId(child)];
+        assert_eq!((&record.start[..], record.parent, record.is_pending), (&b"m"[..], parent, parent.is_some()));
+        assert_eq!(meta_recovery::unrecorded_split(&metadata, &state), None);
+    }
+}

@@ -145,8 +145,12 @@ impl Credential {
     /// Returns the credential of a request to the etcd API. As in etcd, the first token counts, because some clients
     /// send theirs twice.
     pub(crate) fn from_etcd_headers(headers: &HeaderMap) -> Option<Arc<Credential>> {
-        let value = headers.get("token").or_else(|| headers.get(AUTHORIZATION)).filter(|value| !value.is_empty())?;
-        Some(Arc::new(Credential(parse_etcd(value.as_bytes()).unwrap_or(Secret::Malformed))))
+        Credential::from_etcd_token(headers.get("token").or_else(|| headers.get(AUTHORIZATION))?.as_bytes())
+    }
+
+    /// Parses the token of one etcd request. Requests cannot share the result, which records when it was presented.
+    pub(crate) fn from_etcd_token(token: &[u8]) -> Option<Arc<Credential>> {
+        (!token.is_empty()).then(|| Arc::new(Credential(parse_etcd(token).unwrap_or(Secret::Malformed))))
     }
 
     /// Returns the credential of a login to the etcd API. The password counts as a token if it has the id of one of the

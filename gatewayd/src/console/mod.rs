@@ -162,7 +162,7 @@ impl Console {
             last_offline_ms: self.stats.last_offline_ms(),
             chains: tamperlock::chains(&self.router, view),
             is_bft: self.router.is_bft(),
-            requires_tls: crate::service::security::requires_tls(&self.router),
+            requires_tls: self.router.requires_tls(),
             is_etcd_enabled: self.router.config.etcd.enabled,
             is_restoring: self.services.backups.is_restoring(),
         }

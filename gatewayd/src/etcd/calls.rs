@@ -3,7 +3,7 @@
 use super::decoder::{DecodeError, TXN};
 use super::format::{Format, Reply};
 use crate::auth::Caller;
-use crate::limits::responses::ResponseKind::{self, Read, Status, Written};
+use crate::pipeline::{Operation, operation as op};
 use crate::service::etcd::{Delivery, EtcdError, EtcdService, Listed, Part};
 use Delivery::Streamed;
 use Handler::{Stream, Unary, Waiting};
@@ -25,8 +25,8 @@ pub(super) type StreamHandler = fn(Arc<EtcdService>, Caller, Messages<Bytes>) ->
 /// Executes a call, given its requests in protobuf encoding.
 #[derive(Clone, Copy)]
 pub(super) enum Handler {
-    /// Responds once, by a deadline. The call is shed under overload unless its response is a status.
-    Unary(ResponseKind, UnaryHandler),
+    /// Responds once, by a deadline.
+    Unary(UnaryHandler),
     /// Responds once, after waiting for other clients as long as necessary.
     Waiting(UnaryHandler),
     /// Responds any number of times.
@@ -34,13 +34,12 @@ pub(super) enum Handler {
 }
 
 /// A call of the etcd API.
-pub(super) struct Call {
+pub(crate) struct Call {
     /// The gRPC path.
     pub(super) method: &'static str,
     /// The paths in the JSON gateway, without the version prefix.
     routes: &'static [&'static str],
-    /// The `operation` label in the request metrics.
-    pub(super) operation: &'static str,
+    pub(super) operation: Operation,
     pub(super) handler: Handler,
 }
 
@@ -50,6 +49,27 @@ impl Call {
             Format::Grpc => CALLS.iter().find(|call| call.method == path),
             Format::Json => json_route(path).and_then(|route| CALLS.iter().find(|call| call.routes.contains(&route))),
         }
+    }
+}
+
+/// A gRPC call that has one request and one response, and a deadline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UnaryCall(usize);
+
+impl UnaryCall {
+    pub(crate) fn find(path: &[u8]) -> Option<UnaryCall> {
+        let index = CALLS.iter().position(|call| call.method.as_bytes() == path)?;
+        matches!(CALLS[index].handler, Unary(_)).then_some(UnaryCall(index))
+    }
+
+    pub(crate) fn operation(self) -> &'static Operation {
+        &CALLS[self.0].operation
+    }
+
+    pub(super) fn parts(self) -> (&'static Call, UnaryHandler) {
+        let call = &CALLS[self.0];
+        let Unary(handler) = call.handler else { unreachable!("`find` accepts only unary calls") };
+        (call, handler)
     }
 }
 
@@ -113,71 +133,66 @@ fn observe(service: Arc<EtcdService>, caller: Caller, messages: Messages<Bytes>)
     request.map_ok(move |request| service.observe(caller.clone(), request)).try_flatten().map_ok(whole).boxed()
 }
 
-const fn call(method: &'static str, routes: &'static [&str], operation: &'static str, handler: Handler) -> Call {
+const fn call(method: &'static str, routes: &'static [&str], operation: Operation, handler: Handler) -> Call {
     Call { method, routes, operation, handler }
 }
 
 /// All calls, the most frequent first.
 static CALLS: &[Call] = &[
-    call("/etcdserverpb.KV/Range", &["kv/range"], "etcd_range", Unary(Read, listed!(serve_range, Streamed))),
-    call(TXN, &["kv/txn"], "etcd_txn", Unary(Written, listed!(serve_txn, Streamed))),
-    call("/etcdserverpb.KV/Put", &["kv/put"], "etcd_put", Unary(Written, listed!(serve_put, Streamed))),
+    call("/etcdserverpb.KV/Range", &["kv/range"], op::ETCD_RANGE, Unary(listed!(serve_range, Streamed))),
+    call(TXN, &["kv/txn"], op::ETCD_TXN, Unary(listed!(serve_txn, Streamed))),
+    call("/etcdserverpb.KV/Put", &["kv/put"], op::ETCD_PUT, Unary(listed!(serve_put, Streamed))),
     call(
         "/etcdserverpb.KV/DeleteRange",
         &["kv/deleterange"],
-        "etcd_delete",
-        Unary(Written, listed!(serve_delete_range, Streamed)),
+        op::ETCD_DELETE,
+        Unary(listed!(serve_delete_range, Streamed)),
     ),
-    call(RANGE_STREAM, &[], "etcd_range", Unary(Read, listed!(serve_range_stream, Streamed))),
-    call("/etcdserverpb.KV/Compact", &["kv/compaction"], "etcd_compact", Unary(Written, unary!(compact))),
-    call("/etcdserverpb.Watch/Watch", &["watch"], "etcd_watch", Stream(watch)),
-    call("/etcdserverpb.Lease/LeaseKeepAlive", &["lease/keepalive"], "etcd_renew", Stream(keep_alive)),
-    call("/etcdserverpb.Lease/LeaseGrant", &["lease/grant"], "etcd_grant", Unary(Written, unary!(lease_grant))),
+    call(RANGE_STREAM, &[], op::ETCD_RANGE, Unary(listed!(serve_range_stream, Streamed))),
+    call("/etcdserverpb.KV/Compact", &["kv/compaction"], op::ETCD_COMPACT, Unary(unary!(compact))),
+    call("/etcdserverpb.Watch/Watch", &["watch"], op::ETCD_WATCH, Stream(watch)),
+    call("/etcdserverpb.Lease/LeaseKeepAlive", &["lease/keepalive"], op::ETCD_RENEW, Stream(keep_alive)),
+    call("/etcdserverpb.Lease/LeaseGrant", &["lease/grant"], op::ETCD_GRANT, Unary(unary!(lease_grant))),
     call(
         "/etcdserverpb.Lease/LeaseRevoke",
         &["lease/revoke", "kv/lease/revoke"],
-        "etcd_revoke",
-        Unary(Written, unary!(lease_revoke)),
+        op::ETCD_REVOKE,
+        Unary(unary!(lease_revoke)),
     ),
     call(
         "/etcdserverpb.Lease/LeaseTimeToLive",
         &["lease/timetolive", "kv/lease/timetolive"],
-        "etcd_leases",
-        Unary(Read, listed!(lease_time_to_live)),
+        op::ETCD_LEASES,
+        Unary(listed!(lease_time_to_live)),
     ),
     call(
         "/etcdserverpb.Lease/LeaseLeases",
         &["lease/leases", "kv/lease/leases"],
-        "etcd_leases",
-        Unary(Read, listed!(lease_leases)),
+        op::ETCD_LEASES,
+        Unary(listed!(lease_leases)),
     ),
-    call("/v3lockpb.Lock/Lock", &["lock/lock"], "etcd_lock", Waiting(unary!(lock, decode_copy))),
-    call("/v3lockpb.Lock/Unlock", &["lock/unlock"], "etcd_lock", Unary(Written, unary!(unlock))),
+    call("/v3lockpb.Lock/Lock", &["lock/lock"], op::ETCD_LOCK, Waiting(unary!(lock, decode_copy))),
+    call("/v3lockpb.Lock/Unlock", &["lock/unlock"], op::ETCD_UNLOCK, Unary(unary!(unlock))),
     call(
         "/v3electionpb.Election/Campaign",
         &["election/campaign"],
-        "etcd_election",
+        op::ETCD_CAMPAIGN,
         Waiting(unary!(campaign, decode_copy)),
     ),
-    call("/v3electionpb.Election/Proclaim", &["election/proclaim"], "etcd_election", Unary(Written, unary!(proclaim))),
-    call("/v3electionpb.Election/Leader", &["election/leader"], "etcd_election", Unary(Read, unary!(leader))),
-    call("/v3electionpb.Election/Observe", &["election/observe"], "etcd_election", Stream(observe)),
-    call("/v3electionpb.Election/Resign", &["election/resign"], "etcd_election", Unary(Written, unary!(resign))),
-    call("/etcdserverpb.Auth/Authenticate", &["auth/authenticate"], "etcd_auth", Unary(Status, unary!(authenticate))),
-    call("/etcdserverpb.Auth/AuthStatus", &["auth/status"], "etcd_auth", Unary(Status, unary!(auth_status))),
-    call(
-        "/etcdserverpb.Cluster/MemberList",
-        &["cluster/member/list"],
-        "etcd_status",
-        Unary(Status, unary!(member_list)),
-    ),
-    call("/etcdserverpb.Maintenance/Status", &["maintenance/status"], "etcd_status", Unary(Status, unary!(status))),
-    call("/etcdserverpb.Maintenance/Alarm", &["maintenance/alarm"], "etcd_status", Unary(Status, unary!(alarm))),
+    call("/v3electionpb.Election/Proclaim", &["election/proclaim"], op::ETCD_CHANGE_LEADER, Unary(unary!(proclaim))),
+    call("/v3electionpb.Election/Leader", &["election/leader"], op::ETCD_LEADER, Unary(unary!(leader))),
+    call("/v3electionpb.Election/Observe", &["election/observe"], op::ETCD_OBSERVE, Stream(observe)),
+    call("/v3electionpb.Election/Resign", &["election/resign"], op::ETCD_CHANGE_LEADER, Unary(unary!(resign))),
+    call("/etcdserverpb.Auth/Authenticate", &["auth/authenticate"], op::ETCD_LOGIN, Unary(unary!(authenticate))),
+    call("/etcdserverpb.Auth/AuthStatus", &["auth/status"], op::ETCD_AUTH_STATUS, Unary(unary!(auth_status))),
+    call("/etcdserverpb.Cluster/MemberList", &["cluster/member/list"], op::ETCD_MEMBERS, Unary(unary!(member_list))),
+    call("/etcdserverpb.Maintenance/Status", &["maintenance/status"], op::ETCD_STATUS, Unary(unary!(status))),
+    call("/etcdserverpb.Maintenance/Alarm", &["maintenance/alarm"], op::ETCD_STATUS, Unary(unary!(alarm))),
     call(
         "/etcdserverpb.Maintenance/Defragment",
         &["maintenance/defragment"],
-        "etcd_status",
-        Unary(Status, unary!(defragment)),
+        op::ETCD_STATUS,
+        Unary(unary!(defragment)),
     ),
 ];
 

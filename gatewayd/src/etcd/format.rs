@@ -103,7 +103,7 @@ impl Format {
     }
 
     /// Returns the response that consists only of an error.
-    pub(crate) fn error_response(self, error: EtcdError) -> Response {
+    pub(super) fn error_response(self, error: EtcdError) -> Response {
         if self == Format::Grpc {
             return Status::from(error).into_http().map(ResponseBody::small);
         }

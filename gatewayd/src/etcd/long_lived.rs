@@ -1,7 +1,6 @@
 //! Serves the calls that have no deadline: streams, and the calls that wait for a lock or an election. They are not
 //! shed under overload, and they end with `Unavailable` when the node stops, so that clients resume on another node.
 
-use super::admission::requires_leader;
 use super::calls::{Messages, StreamHandler, UnaryHandler};
 use super::decoder::{DecodeError, Decoder};
 use super::format::{Reply, http_status};
@@ -9,15 +8,16 @@ use super::{Exchange, Format, Response};
 use crate::auth::Caller;
 use crate::grpc::PREFIX_BYTES;
 use crate::limits::byte_budget::{BufferCapacity, ByteBudget, OVERHEAD_BYTES, timed_out};
-use crate::limits::responses::{ResponseBody, ResponseKind};
+use crate::limits::responses::ResponseBody;
 use crate::limits::shutdown::Phase;
+use crate::pipeline::Admitted;
 use crate::service::etcd::{EtcdError, Part};
 use axum::body::Body;
 use axum::extract::Request;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
-use http::{HeaderMap, StatusCode};
+use http::StatusCode;
 use http_body_util::BodyExt;
 use hyper::body::Frame;
 use std::convert::Infallible;
@@ -33,17 +33,12 @@ use tonic::Code;
 const BATCH_BYTES: usize = 8 << 10;
 
 impl Exchange<'_> {
-    /// Admits a long-lived call. Returns a future that holds its slot, and that resolves when the call must end.
-    fn admit(&self, headers: &HeaderMap) -> Result<BoxFuture<'static, EtcdError>, EtcdError> {
-        let router = &self.api.router;
-        let Ok(slot) = self.api.long_lived_calls.clone().try_acquire_owned() else {
-            router.metrics.count_request(self.call.operation, EtcdError::TooManyRequests.label(), Duration::ZERO);
-            return Err(out_of_memory());
-        };
-        let needs_leader = requires_leader(headers);
-        let (service, mut phase) = (self.api.service.clone(), router.shutdown.watch());
-        Ok(Box::pin(async move {
-            let _slot = slot;
+    /// Returns a future that holds the call's place, and that resolves when the call must end.
+    fn interruption(&self, admitted: Admitted) -> BoxFuture<'static, EtcdError> {
+        let (service, needs_leader) = (self.api.service.clone(), self.needs_leader);
+        let mut phase = self.api.router.shutdown.watch();
+        Box::pin(async move {
+            let _admitted = admitted;
             tokio::select! {
                 // The text must differ from `no leader`, after which Go clients do not resume their watches.
                 _ = phase.wait_for(|phase| *phase == Phase::Stopping) => {
@@ -51,29 +46,37 @@ impl Exchange<'_> {
                 }
                 () = service.leader_lost(), if needs_leader => EtcdError::NoLeader,
             }
-        }))
+        })
     }
 
-    pub(super) async fn waiting(&self, handler: UnaryHandler, request: Request) -> Result<Response, EtcdError> {
-        let (interruption, deadlines) = (self.admit(request.headers())?, self.deadlines(request.headers()));
+    pub(super) async fn waiting(
+        &self,
+        handler: UnaryHandler,
+        request: Request,
+        admitted: Admitted,
+    ) -> Result<Response, EtcdError> {
         let response = async {
-            let needs_leader = requires_leader(request.headers());
-            let (message, _) = self.read_message(request, deadlines.waiting).await?;
-            self.check_leader(needs_leader).await?;
+            let (message, _) = self.read_message(request).await?;
+            self.check().await?;
+            let deadline = self.deadlines.execution(Instant::now());
             let reply = tokio::select! {
                 biased;
-                reply = handler(&self.api.service, &self.caller, message, deadlines.execution(Instant::now())) => reply?,
-                error = interruption => return Err(error),
+                reply = handler(&self.api.service, &self.auth.caller, message, deadline) => reply?,
+                error = self.interruption(admitted) => return Err(error),
             };
-            self.respond(ResponseKind::Written, reply.message).await
+            Ok(self.response(self.encode(reply.message).await?))
         };
-        self.api.router.metrics.measure(self.call.operation, response, EtcdError::label).await
+        self.api.router.metrics.measure(self.call.operation.label(), response, EtcdError::label).await
     }
 
-    pub(super) async fn stream(&self, handler: StreamHandler, mut request: Request) -> Result<Response, EtcdError> {
+    pub(super) async fn stream(
+        &self,
+        handler: StreamHandler,
+        mut request: Request,
+        admitted: Admitted,
+    ) -> Result<Response, EtcdError> {
         let (router, format) = (&self.api.router, self.format);
-        let (interruption, decoder) = (self.admit(request.headers())?, self.decoder(&mut request));
-        let needs_leader = requires_leader(request.headers());
+        let (interruption, decoder) = (self.interruption(admitted), self.decoder(&mut request));
         let requests = Requests {
             body: request.into_body(),
             decoder,
@@ -84,15 +87,15 @@ impl Exchange<'_> {
         let requests = stream::try_unfold(Box::new(requests), |mut requests| async move {
             Ok(requests.next().await?.map(|message| (message, requests)))
         });
-        let replies = match self.check_leader(needs_leader).await {
-            Ok(()) => handler(self.api.service.clone(), self.caller.clone(), requests.fuse().boxed()),
+        let replies = match self.check().await {
+            Ok(()) => handler(self.api.service.clone(), self.auth.caller.clone(), requests.fuse().boxed()),
             // In JSON, the error of a stream has its own form.
             Err(error) => stream::iter([Err(error)]).boxed(),
         };
         let mut replies = Replies {
             format,
             method: self.call.method,
-            caller: self.caller.clone(),
+            caller: self.auth.caller.clone(),
             encoded: Vec::new(),
             state: State::Open { replies, interruption },
         };
@@ -114,7 +117,7 @@ impl Exchange<'_> {
 }
 
 /// Returns the error for a stream that exceeds a limit of this node. Clients resume only after this code.
-fn out_of_memory() -> EtcdError {
+pub(super) fn out_of_memory() -> EtcdError {
     EtcdError::Other(Code::Unavailable, EtcdError::TooManyRequests.to_string())
 }
 

@@ -4,9 +4,9 @@
 //! tonic's generated servers are not used. They would retain two buffers per stream, report errors in words that etcd
 //! clients do not know, and be compiled once for every call.
 
-mod admission;
 mod calls;
 pub mod decoder;
+mod exchange;
 mod format;
 pub mod json;
 mod long_lived;
@@ -15,24 +15,28 @@ mod streamed;
 mod unary;
 mod unsupported;
 
+pub use calls::UnaryCall;
+pub use exchange::CallOptions;
 pub use format::Format;
-pub(crate) use probes::Probe;
+pub(crate) use unary::UnaryBody;
 
-use crate::auth::{Caller, Client, Credential};
+use crate::auth::Caller;
 use crate::limits::request_queue::RequestQueue;
 use crate::limits::responses::ResponseBody;
+use crate::pipeline::operation::{self, Shedding};
+use crate::pipeline::{Admitted, Operation, RequestAuth};
+use crate::rest;
 use crate::router::Router;
 use crate::service::etcd::{EtcdError, EtcdService};
 use axum::extract::Request;
+use bytes::Bytes;
 use calls::{Call, Handler};
-use decoder::Decoder;
+use exchange::Exchange;
 use http::{HeaderValue, Method, StatusCode, header};
+use mareedb_api::{ApiError, ErrorCode};
+use probes::Probe;
 use std::sync::Arc;
-use tokio::sync::Semaphore;
-use tonic::Code;
-
-/// The number of long-lived calls that a node accepts in addition to one for each watch.
-const OTHER_LONG_LIVED_CALLS_MAX: usize = 1 << 16;
+use tonic::{Code, Status};
 
 type Response = http::Response<ResponseBody>;
 
@@ -41,58 +45,102 @@ pub(crate) struct EtcdApi {
     router: Arc<Router>,
     service: Arc<EtcdService>,
     requests: RequestQueue,
-    /// Bounds the memory of long-lived calls, which hold neither an admission slot nor body capacity.
-    long_lived_calls: Arc<Semaphore>,
-    /// Bounds the memory of the unary calls that wait for an admission slot.
-    unary_calls: Semaphore,
 }
 
-/// One request for a known call.
-struct Exchange<'a> {
-    api: &'a EtcdApi,
-    call: &'static Call,
-    format: Format,
-    caller: Caller,
+/// What a request on the etcd port addresses, and in which format.
+#[derive(Clone, Copy)]
+pub(crate) enum Target {
+    Probe(Probe),
+    Call(Format, &'static Call),
+    Unknown(Format),
+}
+
+impl Target {
+    pub(crate) fn find(format: Format, path: &str) -> Target {
+        let call = Call::find(format, path).map(|call| Target::Call(format, call));
+        call.or_else(|| Probe::at(path).map(Target::Probe)).unwrap_or(Target::Unknown(format))
+    }
+
+    pub(crate) fn operation(self) -> Operation {
+        match self {
+            Target::Probe(_) => operation::HEALTH,
+            Target::Call(_, call) => call.operation,
+            // The response only explains what to use instead.
+            Target::Unknown(_) => operation::DOCUMENTATION,
+        }
+    }
+
+    fn format(self) -> Format {
+        match self {
+            Target::Probe(_) => Format::Json,
+            Target::Call(format, _) | Target::Unknown(format) => format,
+        }
+    }
+
+    /// Returns the response to a request that the pipeline has not admitted.
+    pub(crate) fn rejected(self, error: ApiError) -> Response {
+        let must_resume =
+            error.code == ErrorCode::Overloaded && self.operation().shedding == Shedding::ByLongLivedCalls;
+        self.format().error_response(if must_resume { long_lived::out_of_memory() } else { error.into() })
+    }
 }
 
 impl EtcdApi {
     pub(crate) fn new(router: Arc<Router>, service: Arc<EtcdService>) -> Arc<EtcdApi> {
-        let watches = usize::try_from(router.config.limits.watches_max).unwrap_or(usize::MAX);
-        let calls = watches.saturating_add(OTHER_LONG_LIVED_CALLS_MAX).min(Semaphore::MAX_PERMITS);
-        Arc::new(EtcdApi {
-            unary_calls: admission::unary_places(&router.config),
-            requests: RequestQueue::new(router.request_bytes.clone(), router.budgets.waiting_requests),
-            router,
-            service,
-            long_lived_calls: Arc::new(Semaphore::new(calls)),
-        })
+        let requests = RequestQueue::new(router.request_bytes.clone(), router.budgets.waiting_requests);
+        Arc::new(EtcdApi { router, service, requests })
     }
 
-    /// Serves any request other than a [`Probe`]. The service authorizes each call.
-    pub(crate) async fn serve(&self, request: Request, format: Format, client: Arc<Client>) -> Response {
-        let path = request.uri().path();
-        let Some(call) = Call::find(format, path) else {
-            return format.error_response(unsupported::explain(format, path, self.router.config.server.rest_port));
+    /// Serves an admitted request.
+    pub(crate) async fn serve(
+        &self,
+        target: Target,
+        request: Request,
+        auth: RequestAuth,
+        admitted: Admitted,
+    ) -> Response {
+        // The less frequent cases are boxed, so that they do not enlarge the future of every unary call.
+        if let Target::Probe(probe) = target {
+            return Box::pin(self.probe(probe, request)).await;
+        }
+        let format = target.format();
+        // A page can also send gRPC's content type after DNS rebinding, but the browser then adds `Origin`.
+        if format == Format::Json || request.headers().contains_key(header::ORIGIN) {
+            match rest::screen_origin(&self.router, &request) {
+                Ok(None) => {}
+                Ok(Some(preflight)) => return preflight.map(ResponseBody::small),
+                Err(error) => return format.error_response(error.into()),
+            }
+        }
+        let Target::Call(_, call) = target else {
+            let rest_port = self.router.config.server.rest_port;
+            return format.error_response(unsupported::explain(format, request.uri().path(), rest_port));
         };
         if request.method() != Method::POST {
             return method_not_allowed(format, "POST");
         }
-        let caller = Caller::new(client, Credential::from_etcd_headers(request.headers()));
-        let exchange = Exchange { api: self, call, format, caller };
+        let exchange = Exchange::new(self, call, format, auth, CallOptions::of(request.headers()));
         let response = match call.handler {
-            Handler::Unary(kind, handler) => exchange.unary(kind, handler, request).await,
-            // Boxed, so that they do not enlarge the future of every unary call.
-            Handler::Waiting(handler) => Box::pin(exchange.waiting(handler, request)).await,
-            Handler::Stream(handler) => Box::pin(exchange.stream(handler, request)).await,
+            Handler::Unary(handler) => exchange.unary(handler, request).await.map(|body| exchange.response(body)),
+            Handler::Waiting(handler) => Box::pin(exchange.waiting(handler, request, admitted)).await,
+            Handler::Stream(handler) => Box::pin(exchange.stream(handler, request, admitted)).await,
         };
-        response.unwrap_or_else(|error| format.error_response(error.for_caller(&exchange.caller)))
+        response.unwrap_or_else(|error| format.error_response(error.for_caller(&exchange.auth.caller)))
     }
-}
 
-impl Exchange<'_> {
-    fn decoder(&self, request: &mut Request) -> Decoder {
-        let encoding = crate::grpc::decompression::Encoding::take(request.headers_mut());
-        Decoder::new(self.format, self.call.method, encoding, self.api.router.body_bytes_max())
+    /// Serves an admitted call whose whole body the fast path has received.
+    pub(crate) async fn serve_unary(
+        &self,
+        call: UnaryCall,
+        options: CallOptions,
+        caller: Caller,
+        body: Bytes,
+    ) -> Result<UnaryBody, Status> {
+        let (call, handler) = call.parts();
+        let auth = RequestAuth::for_etcd(caller, call.operation.rule);
+        let exchange = Exchange::new(self, call, Format::Grpc, auth, options);
+        let response = exchange.unary(handler, Request::new(body.into())).await;
+        response.map_err(|error| error.for_caller(&exchange.auth.caller).into())
     }
 }
 

@@ -28,7 +28,7 @@ pub(crate) enum Probe {
 }
 
 impl Probe {
-    pub(crate) fn at(path: &str) -> Option<Probe> {
+    pub(super) fn at(path: &str) -> Option<Probe> {
         match path {
             "/version" => Some(Probe::Version),
             "/health" => Some(Probe::Health),
@@ -44,7 +44,7 @@ fn text_response(status: StatusCode, line: &str) -> Response {
 }
 
 impl EtcdApi {
-    pub(crate) async fn probe(&self, probe: Probe, request: Request) -> Response {
+    pub(super) async fn probe(&self, probe: Probe, request: Request) -> Response {
         if !request.method().is_safe() {
             return method_not_allowed(Format::Json, "GET");
         }

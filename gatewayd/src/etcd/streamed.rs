@@ -6,17 +6,15 @@
 use super::calls::RANGE_STREAM;
 use super::format::Reply;
 use super::json::{self, Field};
-use super::{Exchange, Format, Response};
+use super::{Exchange, Format};
 use crate::grpc::PREFIX_BYTES;
 use crate::limits::byte_budget::RequestCapacity;
 use crate::limits::decoding::{FieldValue, fields};
-use crate::limits::responses::ResponseBody;
 use crate::rest::convert;
 use crate::service::etcd::{Elements, EtcdError, ListPart, Lists};
 use axum::body::Body;
 use bytes::Bytes;
 use futures::{FutureExt, stream};
-use http::StatusCode;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use mareedb_ipc::wire::stable::etcd::RESPONSE_BYTES_MAX;
@@ -190,12 +188,12 @@ impl Producer {
 }
 
 impl Exchange<'_> {
-    pub(super) async fn respond_in_parts(
+    pub(super) async fn encode_in_parts(
         &self,
         reply: Reply,
         mut lists: Box<Lists>,
         request: Arc<RequestCapacity>,
-    ) -> Result<Response, EtcdError> {
+    ) -> Result<Body, EtcdError> {
         let framing = match self.format {
             Format::Json => Framing::Json,
             Format::Grpc if self.call.method == RANGE_STREAM => Framing::RangeStream,
@@ -210,7 +208,6 @@ impl Exchange<'_> {
             tokio::spawn(task);
             Some(frame.await)
         });
-        let body = ResponseBody::streamed(Body::new(StreamBody::new(frames)), &self.api.router.response_bytes);
-        Ok(self.format.response(StatusCode::OK, body))
+        Ok(Body::new(StreamBody::new(frames)))
     }
 }

@@ -1,6 +1,5 @@
 //! Serves the calls that have one request and one response, within the node's limits on load, memory and time.
 
-use super::admission::requires_leader;
 use super::calls::UnaryHandler;
 use super::decoder::DecodeError;
 use super::format::Reply;
@@ -10,12 +9,11 @@ use crate::limits::memory::SMALL_BYTES;
 use crate::limits::request_queue::Need;
 use crate::limits::responses::{ResponseBody, ResponseCapacity, ResponseKind, wait_for_capacity};
 use crate::limits::uploads::Uploads;
-use crate::pipeline::deadline::{Deadlines, client_timeout_ms};
 use crate::rest::convert;
 use crate::service::etcd::{EtcdError, Listed};
 use axum::extract::Request;
 use bytes::Bytes;
-use http::{HeaderMap, StatusCode};
+use http::StatusCode;
 use http_body_util::BodyExt;
 use hyper::body::Body;
 use mareedb_api::ApiError;
@@ -28,39 +26,42 @@ fn body_error(status: tonic::Status) -> EtcdError {
     ApiError::from_status(&status).map_or_else(|| EtcdError::Other(status.code(), status.message().into()), Into::into)
 }
 
+/// The response to a successful unary call.
+pub(crate) enum UnaryBody {
+    /// An encoded message, with the capacity that it holds until the client has read it.
+    Whole(Vec<u8>, ResponseCapacity),
+    /// A message that is read while it is sent. Its frames hold their own memory.
+    Streamed(axum::body::Body),
+}
+
 impl Exchange<'_> {
     pub(super) fn unary(
         &self,
-        kind: ResponseKind,
         handler: UnaryHandler,
         request: Request,
-    ) -> impl Future<Output = Result<Response, EtcdError>> {
+    ) -> impl Future<Output = Result<UnaryBody, EtcdError>> {
         let response = async move {
-            let deadlines = self.deadlines(request.headers());
-            let deadline = deadlines.waiting;
-            let (_place, needs_leader) = (self.enter(kind)?, requires_leader(request.headers()));
-            let (message, capacity) = self.read_message(request, deadline).await?;
-            // curl would lose an error that precedes the end of its request.
-            self.check_leader(needs_leader).await?;
+            let (kind, deadline) = (self.call.operation.response, self.deadlines.waiting);
+            let (message, capacity) = self.read_message(request).await?;
+            self.check().await?;
             let mut expected_bytes = 0;
             loop {
                 let room = self.wait_for_room(kind, expected_bytes, deadline).await?.filter(|_| expected_bytes > 0);
-                let executed = self.execute(handler, message.clone(), deadlines.execution(Instant::now()));
-                let Listed { message: reply, lists } = executed.await?;
+                let Listed { message: reply, lists } = self.execute(handler, message.clone()).await?;
                 drop(room);
                 if let Some(lists) = lists {
                     // Boxed, because it would make the future of every call larger.
-                    return Box::pin(self.respond_in_parts(reply, lists, capacity)).await;
+                    return Box::pin(self.encode_in_parts(reply, lists, capacity)).await.map(UnaryBody::Streamed);
                 }
                 // A read is repeated when its response fits, so that it holds no memory while it waits.
                 expected_bytes = if kind == ResponseKind::Read { 2 * reply.encoded_len() } else { 0 };
-                match self.respond(kind, reply).await {
+                match self.encode(reply).await {
                     Err(_) if kind == ResponseKind::Read && Instant::now() < deadline => {}
                     response => return response,
                 }
             }
         };
-        self.api.router.metrics.measure(self.call.operation, response, EtcdError::label)
+        self.api.router.metrics.measure(self.call.operation.label(), response, EtcdError::label)
     }
 
     /// Waits until a response of `bytes` fits beside the unread ones. That of a write is then never rejected.
@@ -78,24 +79,15 @@ impl Exchange<'_> {
         room.map(Some).ok_or(EtcdError::TooManyRequests).inspect_err(|_| budget.count_rejection())
     }
 
-    pub(super) fn deadlines(&self, headers: &HeaderMap) -> Deadlines {
-        Deadlines::new(Instant::now(), client_timeout_ms(headers), self.api.router.config.limits.timeout_ms_max)
-    }
-
     /// Reads a body to its end (BODY-1). Returns its only message, and the capacity that the message holds.
-    pub(super) async fn read_message(
-        &self,
-        mut request: Request,
-        deadline: Instant,
-    ) -> Result<(Bytes, Arc<RequestCapacity>), EtcdError> {
-        let router = &self.api.router;
+    pub(super) async fn read_message(&self, mut request: Request) -> Result<(Bytes, Arc<RequestCapacity>), EtcdError> {
+        let (router, deadline) = (&self.api.router, self.deadlines.waiting);
         let not_one = || DecodeError::Malformed("this call needs exactly one message".into());
         let (queue, length) = (&self.api.requests, request.body().size_hint().exact());
         let length = length.and_then(|length| usize::try_from(length).ok());
         let mut ticket = queue.enter().ok_or(EtcdError::TooManyRequests)?;
         let until = Instant::now() + Duration::from_millis(router.config.limits.timeout_ms_max);
         let uploads = request.extensions_mut().remove::<Uploads>().unwrap_or_default();
-        let needs_leader = requires_leader(request.headers());
         let (mut decoder, mut found, mut received) = (self.decoder(&mut request), None, 0);
         let mut body = Metered::request(request, None, until).into_body();
         let (first_window, stream_window) =
@@ -117,7 +109,7 @@ impl Exchange<'_> {
                 ticket = tokio::select! {
                     biased;
                     ticket = queue.cover(ticket, need, deadline) => ticket.ok_or(EtcdError::TooManyRequests)?,
-                    () = self.leader_absent(needs_leader) => return Err(EtcdError::NoLeader),
+                    () = self.leader_absent() => return Err(EtcdError::NoLeader),
                 };
                 body.postpone(started.elapsed());
             }
@@ -147,8 +139,9 @@ impl Exchange<'_> {
         Ok((message.ok_or_else(not_one)?, ticket.capacity))
     }
 
-    /// Encodes a response, which holds capacity until the client has read it.
-    pub(super) async fn respond(&self, kind: ResponseKind, reply: Reply) -> Result<Response, EtcdError> {
+    /// Encodes a message as a whole.
+    pub(super) async fn encode(&self, reply: Reply) -> Result<UnaryBody, EtcdError> {
+        let kind = self.call.operation.response;
         let (format, method, bytes) = (self.format, self.call.method, reply.encoded_len());
         let encode = move || {
             let mut encoded = Vec::new();
@@ -163,7 +156,15 @@ impl Exchange<'_> {
             convert(bytes, move || (encode(), capacity)).await.0
         };
         let capacity = self.reserve(kind, encoded.len())?;
-        Ok(format.response(StatusCode::OK, ResponseBody::reserved(format.unary_body(encoded), capacity)))
+        Ok(UnaryBody::Whole(encoded, capacity))
+    }
+
+    pub(super) fn response(&self, body: UnaryBody) -> Response {
+        let body = match body {
+            UnaryBody::Whole(encoded, capacity) => ResponseBody::reserved(self.format.unary_body(encoded), capacity),
+            UnaryBody::Streamed(body) => ResponseBody::streamed(body, &self.api.router.response_bytes),
+        };
+        self.format.response(StatusCode::OK, body)
     }
 
     fn reserve(&self, kind: ResponseKind, bytes: usize) -> Result<ResponseCapacity, EtcdError> {

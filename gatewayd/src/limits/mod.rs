@@ -5,6 +5,7 @@ pub mod byte_budget;
 pub(crate) mod decoding;
 pub(crate) mod memory;
 pub mod pauses;
+pub(crate) mod places;
 pub(crate) mod rate;
 pub(crate) mod request_queue;
 pub mod responses;

@@ -14,6 +14,7 @@ use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_planted::planted;
 use std::sync::Arc;
+use tokio::time::Instant;
 
 /// The authorization state of one request.
 pub(crate) struct RequestAuth {
@@ -27,7 +28,11 @@ pub(crate) struct RequestAuth {
 impl RequestAuth {
     /// Identifies the caller.
     pub(crate) fn new<B>(request: &Request<B>, rule: Rule, protocol: Protocol, client: Arc<Client>) -> RequestAuth {
-        let mut caller = Caller::new(client, Credential::from_headers(request.headers()));
+        let credential = match protocol {
+            Protocol::Rest | Protocol::Grpc => Credential::from_headers(request.headers()),
+            Protocol::Etcd => Credential::from_etcd_headers(request.headers()),
+        };
+        let mut caller = Caller::new(client, credential);
         let mut call = String::new();
         if matches!(rule, Rule::Needs(_, Requirement::Privilege(power), _) if !matches!(power, Power::Monitor | Power::Proofs))
         {
@@ -36,14 +41,23 @@ impl RequestAuth {
                 Protocol::Rest => {
                     format!("{} {}", request.method(), request.uri().path_and_query().map_or("", |it| it.as_str()))
                 }
-                Protocol::Grpc => request.uri().path().trim_start_matches(GRPC_PATHS).into(),
+                Protocol::Grpc | Protocol::Etcd => request.uri().path().trim_start_matches(GRPC_PATHS).into(),
             };
         }
         RequestAuth { caller, rule, protocol, call }
     }
 
+    /// Returns the state of an etcd request whose headers the fast path has parsed. It is never an operator action.
+    pub(crate) fn for_etcd(caller: Caller, rule: Rule) -> RequestAuth {
+        RequestAuth { caller, rule, protocol: Protocol::Etcd, call: String::new() }
+    }
+
     /// Authorizes the request. Returns its pending audit log entry, if it needs one.
-    pub(crate) async fn authorize<'a>(&self, router: &'a Router) -> Result<Option<Box<Entry<'a>>>, ApiError> {
+    pub(crate) async fn authorize<'a>(
+        &self,
+        router: &'a Router,
+        deadline: Instant,
+    ) -> Result<Option<Box<Entry<'a>>>, ApiError> {
         planted!(UnlistedRouteServed if matches!(self.rule, Rule::Unlisted) => return Ok(None));
         let caller = &self.caller;
         let (name, need, fresh) = match self.rule {
@@ -54,7 +68,7 @@ impl RequestAuth {
                 return Err(match self.protocol {
                     Protocol::Rest => ApiError::new(ErrorCode::NotFound, "unknown path")
                         .with_remedy("See /openapi.json for the available paths."),
-                    Protocol::Grpc => ApiError::new(ErrorCode::Unsupported, "unknown gRPC method"),
+                    Protocol::Grpc | Protocol::Etcd => ApiError::new(ErrorCode::Unsupported, "unknown gRPC method"),
                 });
             }
             // The request is checked again after decoding, where it can wait for the policy until its own timeout.
@@ -64,7 +78,7 @@ impl RequestAuth {
             Rule::Needs(name, need, fresh) => (name, need, fresh),
             Rule::Health | Rule::Open | Rule::Unlisted => return Ok(None),
         };
-        let grant = router.allow(caller, name, need, fresh, router.deadline(0)?).await?;
+        let grant = router.allow(caller, name, need, fresh, deadline).await?;
         if need != Requirement::AnyKey {
             router.count_anonymous(caller, &grant, name);
         }
@@ -123,7 +137,11 @@ mod tests {
             for protocol in [Protocol::Rest, Protocol::Grpc] {
                 let client = Arc::new(Client::local(Transport::Plain));
                 let request = RequestAuth::new(&Request::new(()), Rule::Unlisted, protocol, client);
-                assert_eq!(request.authorize(&node.router).await.is_ok(), mode == AuthMode::Off, "mode {mode:?}");
+                assert_eq!(
+                    request.authorize(&node.router, Instant::now()).await.is_ok(),
+                    mode == AuthMode::Off,
+                    "mode {mode:?}"
+                );
             }
         }
     }

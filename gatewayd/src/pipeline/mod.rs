@@ -7,8 +7,8 @@
 //! 4. The handler decodes the request, derives its [`deadline`], and calls a service under the operation's label in the
 //!    metrics.
 //!
-//! Permissions for keys can be checked only after decoding, so the services call `Router::allow` for those. Step 3
-//! merely rejects such a request earlier, and the gRPC fast path and the etcd API omit it.
+//! Permissions for keys can be checked only after decoding, so the services call `Router::allow` for those. For a
+//! native request, step 3 merely rejects it earlier, and the fast path omits that.
 
 mod admission;
 mod authorization;
@@ -16,16 +16,18 @@ pub(crate) mod deadline;
 pub(crate) mod operation;
 mod slow_body;
 
-pub(crate) use admission::{Rejection, admit, count_rejection, lacks_tls};
+pub(crate) use admission::{Admitted, Rejection, admit, count_rejection};
 pub(crate) use authorization::RequestAuth;
 pub(crate) use operation::Operation;
 
 /// The path prefix of all native gRPC services.
 pub(crate) const GRPC_PATHS: &str = "/mareedb.v1.";
 
-/// The protocol of a request to the native API.
+/// The protocol of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
     Rest,
     Grpc,
+    /// The etcd API, over gRPC or JSON.
+    Etcd,
 }

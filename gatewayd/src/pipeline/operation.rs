@@ -5,7 +5,7 @@
 use super::GRPC_PATHS;
 use crate::auth::{ReadConsistency, Requirement};
 use crate::limits::responses::ResponseKind;
-use Shedding::{BySlots, BySlotsAndMemory};
+use Shedding::{ByLongLivedCalls, ByQueue, BySlots, BySlotsAndMemory};
 use mareedb_api::values::Power;
 
 /// The access rule of an operation.
@@ -105,9 +105,34 @@ pub(crate) const READ_RETENTION: Operation = Operation { response: ResponseKind:
 pub(crate) const HEALTH: Operation = status(Rule::Health);
 /// The manual and the descriptions of the API.
 pub(crate) const DOCUMENTATION: Operation = status(Rule::Open);
-/// Any call of the etcd API. Its service authorizes it, and it queues under overload because etcd clients do not retry.
-pub(crate) const ETCD_CALL: Operation = status(Rule::Open);
 pub(crate) const UNLISTED: Operation = status(Rule::Unlisted);
+
+/// The service checks the keys or leases of an etcd call after its arguments, as etcd does.
+const ETCD_KEYS: Rule = Rule::Open;
+const ETCD_MAINTENANCE: Rule = Rule::Needs("etcd_status", Requirement::AnyPermission, ReadConsistency::Local);
+const ETCD_POLICY: Rule = Rule::Needs("etcd_auth_status", Requirement::AnyPermission, ReadConsistency::Linearizable);
+
+// `etcd/calls.rs` gives the paths of these operations.
+pub(crate) const ETCD_RANGE: Operation = read(ETCD_KEYS).measured("etcd_range").shed(ByQueue);
+pub(crate) const ETCD_TXN: Operation = write(ETCD_KEYS).measured("etcd_txn").shed(ByQueue);
+pub(crate) const ETCD_PUT: Operation = write(ETCD_KEYS).measured("etcd_put").shed(ByQueue);
+pub(crate) const ETCD_DELETE: Operation = write(ETCD_KEYS).measured("etcd_delete").shed(ByQueue);
+pub(crate) const ETCD_COMPACT: Operation = write(ETCD_KEYS).measured("etcd_compact").shed(ByQueue);
+pub(crate) const ETCD_WATCH: Operation = watch(ETCD_KEYS).measured("etcd_watch").shed(ByLongLivedCalls);
+pub(crate) const ETCD_RENEW: Operation = watch(ETCD_KEYS).measured("etcd_renew").shed(ByLongLivedCalls);
+pub(crate) const ETCD_GRANT: Operation = write(ETCD_KEYS).measured("etcd_grant").shed(ByQueue);
+pub(crate) const ETCD_REVOKE: Operation = write(ETCD_KEYS).measured("etcd_revoke").shed(ByQueue);
+pub(crate) const ETCD_LEASES: Operation = read(ETCD_KEYS).measured("etcd_leases").shed(ByQueue);
+pub(crate) const ETCD_LOCK: Operation = write(ETCD_KEYS).measured("etcd_lock").shed(ByLongLivedCalls);
+pub(crate) const ETCD_UNLOCK: Operation = write(ETCD_KEYS).measured("etcd_lock").shed(ByQueue);
+pub(crate) const ETCD_CAMPAIGN: Operation = write(ETCD_KEYS).measured("etcd_election").shed(ByLongLivedCalls);
+pub(crate) const ETCD_OBSERVE: Operation = watch(ETCD_KEYS).measured("etcd_election").shed(ByLongLivedCalls);
+pub(crate) const ETCD_LEADER: Operation = read(ETCD_KEYS).measured("etcd_election").shed(ByQueue);
+pub(crate) const ETCD_CHANGE_LEADER: Operation = write(ETCD_KEYS).measured("etcd_election").shed(ByQueue);
+pub(crate) const ETCD_LOGIN: Operation = status(Rule::Open).measured("etcd_auth");
+pub(crate) const ETCD_AUTH_STATUS: Operation = status(ETCD_POLICY).measured("etcd_auth");
+pub(crate) const ETCD_MEMBERS: Operation = status(Rule::Open).measured("etcd_status");
+pub(crate) const ETCD_STATUS: Operation = status(ETCD_MAINTENANCE).measured("etcd_status");
 
 /// Returns the operation of a gRPC request.
 pub(crate) fn for_grpc(path: &str) -> Operation {
@@ -129,6 +154,10 @@ pub(crate) enum Shedding {
     BySlots,
     /// Also while the largest possible response would not fit. This is for responses that grow with the matching data.
     BySlotsAndMemory,
+    /// While too many calls wait for a slot. This is for etcd clients, which do not retry.
+    ByQueue,
+    /// While too many calls without a deadline are open.
+    ByLongLivedCalls,
 }
 
 /// Everything that the pipeline needs to know about a kind of request.

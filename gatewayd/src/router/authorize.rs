@@ -6,7 +6,7 @@
 use super::Router;
 use crate::auth::audit::{Entry, Event, Subject};
 use crate::auth::{
-    Caller, Grant, Keys, Marker, Policy, ReadConsistency, Requirement, Space, Transport, unauthenticated,
+    Caller, Client, Grant, Keys, Marker, Policy, ReadConsistency, Requirement, Space, Transport, unauthenticated,
 };
 use bytes::Bytes;
 use mareedb_api::values::{AuthMode, Power};
@@ -316,14 +316,16 @@ impl Router {
         }
     }
 
-    /// ACCESS-3: a member of a cluster with users serves no request without TLS, whatever its own `tls.mode` is.
-    pub(crate) fn check_transport(&self, caller: &Caller, policy: &Policy) -> Result<(), ApiError> {
-        let is_plain = caller.client.transport == Transport::Plain;
+    /// Returns whether this node rejects plaintext clients.
+    pub(crate) fn requires_tls(&self) -> bool {
         let view = || self.calls.last_complete_view().or_else(|| self.view());
-        if is_plain && policy.is_used() && view().is_some_and(|view| view.members.len() > 1) {
-            return Err(crate::tls::needs_tls());
-        }
-        Ok(())
+        self.peers().tls.is_required_of_clients(|| view().is_some_and(|view| view.members.len() > 1))
+    }
+
+    /// ACCESS-3: rejects a plaintext client if this node requires TLS. The answer depends on the policy, so a request
+    /// that may have waited for the policy is checked again.
+    pub(crate) fn check_transport(&self, client: &Client) -> Result<(), ApiError> {
+        if client.transport == Transport::Plain && self.requires_tls() { Err(crate::tls::needs_tls()) } else { Ok(()) }
     }
 
     fn is_member(&self, caller: &Caller) -> bool {
@@ -355,7 +357,7 @@ impl Router {
             }
             _ => {
                 let policy = self.policy_for(need, fresh, deadline).await?;
-                self.check_transport(caller, &policy)?;
+                self.check_transport(&caller.client)?;
                 let by_credentials = matches!(need, Requirement::Privilege(Power::Admin) | Requirement::Nothing);
                 self.grant_of(caller, &policy, by_credentials).await
             }

@@ -41,6 +41,7 @@ use crate::limits::admission::{Admission, Kind, Slot};
 use crate::limits::byte_budget::ByteBudget;
 use crate::limits::memory::{Budgets, body_bytes_max};
 use crate::limits::pauses::Pauses;
+use crate::limits::places::Places;
 use crate::limits::responses::{StreamBudget, WatchBudget};
 use crate::limits::shutdown::Shutdown;
 use crate::limits::sizes::{check_length, page_size};
@@ -85,6 +86,8 @@ pub struct Router {
     read_indexes: Arc<ReadIndexes>,
     /// Limits the number of requests in flight.
     pub admission: Admission,
+    /// Limits the number of etcd calls.
+    pub(crate) places: Places,
     /// Slots for reads that wait for a future revision.
     revision_waits: Semaphore,
     leader_waits: outage::LeaderWaits,
@@ -185,6 +188,7 @@ impl Router {
             sessions,
             session_openings: Default::default(),
             admission: Admission::new(slots_max, target),
+            places: Places::new(&config),
             revision_waits: Semaphore::new(slots_max.min(Semaphore::MAX_PERMITS)),
             leader_waits: outage::LeaderWaits::default(),
             remote_elections: elections::RemoteElections::default(),

@@ -61,7 +61,7 @@ impl Authority {
             match frames::complete_frame_len(&input[..input.len().min(BLOCK_BYTES_MAX)]) {
                 Some(len) => match block_of(header, &input[..len]).and_then(|block| self.replace(&block)) {
                     Some(block) => {
-                        put_block(out, header, &block);
+                        frames::put_block(out, header.flags & flag::END_STREAM, header.stream, &block);
                         input = &input[len..];
                     }
                     None => self.passing = len,
@@ -121,15 +121,6 @@ fn block_of(first: Header, all: &[u8]) -> Option<Cow<'_, [u8]>> {
         rest = &rest[HEADER_BYTES + last.len..];
     }
     Some(block)
-}
-
-fn put_block(out: &mut BytesMut, first: Header, block: &[u8]) {
-    let mut parts = block.chunks(PAYLOAD_BYTES_MAX);
-    let (mut kind, mut flags) = (kind::HEADERS, first.flags & flag::END_STREAM);
-    while let Some(part) = parts.next() {
-        frames::put(out, kind, if parts.len() == 0 { flags | flag::END_HEADERS } else { flags }, first.stream, part);
-        (kind, flags) = (kind::CONTINUATION, 0);
-    }
 }
 
 #[cfg(test)]

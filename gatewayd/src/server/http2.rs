@@ -2,7 +2,7 @@
 //! `100 Continue` over HTTP/2, and hides the stream ids that [`super::first_window`] needs.
 
 use super::client_stream::ClientStream;
-use super::coalescing::Coalescing;
+use super::fast_path::relay::Grants;
 use super::first_window::WithheldWindow;
 use super::middleware::{Gate, ReceivedBody};
 use super::{LATE_FRAMES_MAX, PENDING_RESETS_MAX, PING_INTERVAL, ServeResult};
@@ -49,10 +49,10 @@ const DISCARD_LIMIT: Duration = Duration::from_millis(500);
 const DISCARD_BYTES_MAX: usize = 4 << 20;
 
 /// Serves a connection until it ends. After `closing` is notified, the client may start no more requests.
-/// `etcd_socket` is the socket below `stream` if that belongs to the etcd port.
+/// Only a connection on the etcd port has `etcd_grants`.
 pub(super) async fn serve(
     stream: ClientStream<Socket>,
-    etcd_socket: Option<Coalescing>,
+    etcd_grants: Option<Grants>,
     gate: Gate,
     watchdog: &Watchdog,
     closing: &Notify,
@@ -65,7 +65,7 @@ pub(super) async fn serve(
         .max_concurrent_streams(STREAMS_MAX)
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .max_local_error_reset_streams(Some(LATE_FRAMES_MAX));
-    if etcd_socket.is_some() {
+    if etcd_grants.is_some() {
         builder
             .initial_window_size(budgets.stream_window)
             // Requests that wait for memory must not use up the window of those that have it.
@@ -75,7 +75,7 @@ pub(super) async fn serve(
     }
     let mut connection = builder.handshake(stream).await?;
     let pings = connection.ping_pong().expect("the ping handle is taken only once");
-    let mut hangs = pin!(until_client_hangs(pings, if etcd_socket.is_some() { ETCD_PONG_LIMIT } else { PONG_LIMIT }));
+    let mut hangs = pin!(until_client_hangs(pings, if etcd_grants.is_some() { ETCD_PONG_LIMIT } else { PONG_LIMIT }));
     let (executor, uploads) = (watchdog.stream_executor(), Uploads::default());
     loop {
         tokio::select! {
@@ -85,9 +85,9 @@ pub(super) async fn serve(
                 let Some((request, sender)) = accepted.transpose()? else { return Ok(()) };
                 let is_head = request.method() == Method::HEAD;
                 let mut request = RequestBody::wrap(request);
-                if let Some(socket) = &etcd_socket {
+                if let Some(grants) = &etcd_grants {
                     let (id, withheld) = (sender.stream_id().as_u32(), budgets.stream_window - budgets.first_window);
-                    request.body_mut().window = Some(WithheldWindow::new(socket.clone(), id, withheld));
+                    request.body_mut().window = Some(WithheldWindow::new(grants.clone(), id, withheld));
                     request.extensions_mut().insert(uploads.clone());
                     executor.execute(respond_etcd(gate.call(request), sender, is_head));
                 } else {

@@ -3,7 +3,6 @@
 pub(crate) mod admin_socket;
 pub mod authority;
 pub mod client_stream;
-mod coalescing;
 pub mod fast_path;
 mod first_window;
 mod http2;
@@ -16,13 +15,12 @@ use crate::limits::pauses::{self, AcceptQueue};
 use crate::limits::responses::Watchdog;
 use crate::peer::Peers;
 use crate::peer::frame::MAGIC;
-use crate::pipeline;
 use crate::router::Router;
 use crate::service::kv::KvService;
 use crate::tls::{HANDSHAKE, Renewals, Socket};
 use client_stream::ClientStream;
-use coalescing::Coalescing;
 use fast_path::ClientSocket;
+use fast_path::relay::{self, Grants};
 use futures::FutureExt;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -67,8 +65,6 @@ const KEEPALIVE_IDLE_S: u32 = 30;
 const KEEPALIVE_INTERVAL_S: u32 = 10;
 /// The number of unanswered keepalive probes after which the connection is closed.
 const KEEPALIVE_PROBES: u32 = 3;
-/// The capacity, per direction, of the pipe between hyper and the fast-path task.
-const PIPE_BYTES: usize = 64 << 10;
 /// The limit on unsent response bytes in the kernel. By default the kernel accepts megabytes from whichever streams
 /// come first and then blocks until a slow client has read them, so the other streams would appear stalled.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
@@ -181,8 +177,8 @@ pub async fn serve(context: ServerContext, listener: TcpListener, gate: Gate) {
 enum Protocol {
     Http1,
     Http2,
-    /// HTTP/2 on the etcd port, with the socket that carries it.
-    Etcd(Coalescing),
+    /// HTTP/2 on the etcd port.
+    Etcd(Grants),
 }
 
 type ServeResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
@@ -274,27 +270,22 @@ async fn serve_connection(context: ServerContext, stream: TcpStream, gate: Gate,
         let stream = ClientStream::http1(first, stream, gate.requests());
         return serve_http(&context, stream, gate, renewals, &watchdog, Protocol::Http1).await;
     }
-    if port == Port::Etcd {
-        if *context.blocked.borrow() {
-            return Ok(());
-        }
-        let socket = Coalescing::new(stream, Some(gate.budgets().first_window));
-        let stream = ClientStream::http2(first, Box::new(socket.clone()) as Socket, true);
-        let protocol = Protocol::Etcd(socket.clone());
-        return socket.drive(Box::pin(serve_http(&context, stream, gate, renewals, &watchdog, protocol))).await?;
+    if port == Port::Etcd && *context.blocked.borrow() {
+        return Ok(());
     }
     // If required TLS is missing, only health checks are admitted, so the fast path would have nothing to serve.
-    if port == Port::Rest || pipeline::lacks_tls(&context.router, gate.client()) {
+    if port == Port::Rest || (port == Port::Grpc && context.router.check_transport(gate.client()).is_err()) {
         let stream = ClientStream::http2(first, stream, port == Port::Grpc);
         return serve_http(&context, stream, gate, renewals, &watchdog, Protocol::Http2).await;
     }
-    let (near, far) = tokio::io::duplex(PIPE_BYTES);
-    let socket = ClientSocket::new(context.kv.clone(), gate.client().clone(), stream, near, watchdog.responses());
+    let ((near, far), etcd) = (relay::pipe(), gate.etcd_api());
+    let protocol = if etcd.is_some() { Protocol::Etcd(far.grants()) } else { Protocol::Http2 };
+    let socket = ClientSocket::new(context.kv.clone(), etcd, gate.client().clone(), stream, near, watchdog.responses());
     // Most requests do not involve hyper, so the fast path runs in a separate task, which is aborted with this one.
     let mut serving = JoinSet::new();
     serving.spawn(pauses::serve(gate.connected_at(), socket.run()));
     let stream = ClientStream::http2(first, Box::new(far) as Socket, true);
-    let served = serve_http(&context, stream, gate, renewals, &watchdog, Protocol::Http2).await;
+    let served = serve_http(&context, stream, gate, renewals, &watchdog, protocol).await;
     if served.is_err() {
         // Allow time to tell the client why the connection is closing and which calls were executed.
         let _ = timeout(IDLE_LIMIT, serving.join_next()).await;
@@ -351,12 +342,12 @@ async fn serve_http(
     let mut shutdown = context.router.shutdown.watch();
     shutdown.mark_unchanged();
     let is_http2 = !matches!(protocol, Protocol::Http1);
-    let etcd_socket = if let Protocol::Etcd(socket) = protocol { Some(socket) } else { None };
-    let is_etcd_grpc = etcd_socket.is_some();
+    let etcd_grants = if let Protocol::Etcd(grants) = protocol { Some(grants) } else { None };
+    let is_etcd_grpc = etcd_grants.is_some();
     let blocked = async || drop(context.blocked.clone().wait_for(|is_blocked| *is_blocked).await);
     let closing = Notify::new();
     let mut serving = pin!(if is_http2 && gate.port() != Port::Grpc {
-        Box::pin(http2::serve(stream, etcd_socket, gate, watchdog, &closing)).left_future()
+        Box::pin(http2::serve(stream, etcd_grants, gate, watchdog, &closing)).left_future()
     } else {
         serve_with_hyper(stream, gate, watchdog, &closing).right_future()
     });

@@ -34,12 +34,6 @@ fn needed_certificate((kind, validity): &(Expiring, Validity)) -> v1::NeededCert
     }
 }
 
-/// Returns whether this node rejects plaintext clients.
-pub(crate) fn requires_tls(router: &Router) -> bool {
-    let has_other_members = || router.calls().last_complete_view().is_some_and(|view| view.members.len() > 1);
-    router.peers().tls.is_required_of_clients(has_other_members)
-}
-
 /// Returns this node's security status, except for the sandbox status, which the supervisor reports.
 pub(crate) fn status(router: &Router) -> v1::Security {
     let (tls, policy) = (&router.peers().tls, router.access.policy(ReadConsistency::Local));

@@ -62,6 +62,7 @@ impl OpenRequest {
 }
 
 /// A handle to a connection's response accounting, for code that serves some of its requests without hyper.
+#[derive(Clone)]
 pub struct ClientResponses(pub(super) Arc<Connection>);
 
 impl ClientResponses {
@@ -77,6 +78,16 @@ impl ClientResponses {
             budget.count_rejection();
         }
         capacity
+    }
+
+    /// Runs `work` on behalf of the connection, which is then charged for its responses.
+    pub(crate) fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        CLIENT.scope(Client { connection: self.0, stream: None }, work)
+    }
+
+    /// Records that the client has accepted more of a response.
+    pub(crate) fn on_progress(&self) {
+        self.0.unwritten.set_progress(Instant::now());
     }
 
     /// Counts a request as open until the value is dropped.

@@ -1,16 +1,26 @@
 //! Decodes and executes fast-path calls.
 
 use super::headers::{Head, Method};
-use crate::auth::Caller;
+use crate::auth::{Caller, Client, Credential};
+use crate::etcd::{EtcdApi, UnaryBody};
 use crate::grpc::PREFIX_BYTES;
 use crate::pipeline::{Operation, deadline, operation};
+use crate::service::etcd::EtcdError;
 use crate::service::kv::KvService;
 use bytes::{Buf, Bytes, BytesMut};
+use futures::future::{BoxFuture, FutureExt};
 use mareedb_api::{ApiError, v1};
 use prost::Message;
 use std::sync::Arc;
+use tonic::Status;
 
-/// The response message of a fast-path call.
+/// The response to a successful call.
+pub(super) enum Response {
+    Kv(KvResponse),
+    Etcd(UnaryBody),
+}
+
+/// The response message of a native call.
 #[derive(Debug)]
 pub enum KvResponse {
     Put(v1::PutResponse),
@@ -61,8 +71,52 @@ impl Method {
     }
 }
 
-/// Executes a call, given its complete body, and records it in the metrics.
-pub async fn execute(kv: Arc<KvService>, caller: Caller, head: Head, mut body: Bytes) -> Result<KvResponse, ApiError> {
+impl Head {
+    pub(super) fn operation(&self) -> &'static Operation {
+        match self {
+            Head::Kv { method, .. } => method.operation(),
+            Head::Etcd { call, .. } => call.operation(),
+        }
+    }
+
+    /// Expresses an error in the terms of the call's API.
+    pub(super) fn status_of(&self, error: ApiError) -> Status {
+        match self {
+            Head::Kv { .. } => error.to_status(),
+            Head::Etcd { .. } => EtcdError::from(error).into(),
+        }
+    }
+
+    /// Executes the call, given its complete body.
+    pub(super) fn execute(
+        self,
+        kv: &Arc<KvService>,
+        etcd: Option<&Arc<EtcdApi>>,
+        client: Arc<Client>,
+        body: Bytes,
+    ) -> BoxFuture<'static, Result<Response, Status>> {
+        match self {
+            Head::Kv { method, timeout_ms, token } => {
+                let response = execute_kv(kv.clone(), Caller::new(client, token), method, timeout_ms, body);
+                response.map(|response| response.map(Response::Kv).map_err(|error| error.to_status())).boxed()
+            }
+            Head::Etcd { call, options, token } => {
+                let api = etcd.expect("only the etcd port recognises etcd calls").clone();
+                let caller = Caller::new(client, token.and_then(|it| Credential::from_etcd_token(it.as_bytes())));
+                async move { api.serve_unary(call, options, caller, body).await.map(Response::Etcd) }.boxed()
+            }
+        }
+    }
+}
+
+/// Executes a native call, and records it in the metrics.
+async fn execute_kv(
+    kv: Arc<KvService>,
+    caller: Caller,
+    method: Method,
+    timeout_ms: Option<u64>,
+    mut body: Bytes,
+) -> Result<KvResponse, ApiError> {
     let next_message = |body: &mut Bytes| {
         take_message(body, kv.router.body_bytes_max()).map_err(|error| match error {
             MessageError::TooLarge => kv.router.too_large("message"),
@@ -70,7 +124,7 @@ pub async fn execute(kv: Arc<KvService>, caller: Caller, head: Head, mut body: B
         })
     };
     let code = |error: &ApiError| error.code.as_str();
-    let label = head.method.operation().label();
+    let label = method.operation().label();
     macro_rules! carry_out {
         ($request:ty, $answer:path, $call:ident) => {{
             let mut request: $request = crate::limits::decoding::REQUEST_LIMIT.decode(next_message(&mut body)?)?;
@@ -78,12 +132,12 @@ pub async fn execute(kv: Arc<KvService>, caller: Caller, head: Head, mut body: B
             while !body.is_empty() {
                 let _: $request = crate::limits::decoding::REQUEST_LIMIT.decode(next_message(&mut body)?)?;
             }
-            deadline::fill_timeout(&kv.router, head.timeout_ms, &mut request.timeout_ms);
+            deadline::fill_timeout(&kv.router, timeout_ms, &mut request.timeout_ms);
             let response = kv.router.metrics.measure(label, kv.$call(&caller, request), code).await;
             response.map($answer)
         }};
     }
-    match head.method {
+    match method {
         Method::Put => carry_out!(v1::PutRequest, KvResponse::Put, put),
         Method::Get => carry_out!(v1::GetRequest, KvResponse::Get, get),
         Method::Delete => carry_out!(v1::DeleteRequest, KvResponse::Delete, delete),

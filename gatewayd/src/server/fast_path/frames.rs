@@ -76,6 +76,15 @@ pub fn put(out: &mut BytesMut, kind: u8, flags: u8, stream: u32, payload: &[u8])
     out.put_slice(payload);
 }
 
+/// Appends a header block as a HEADERS frame with `flags`, and as many CONTINUATION frames as it needs.
+pub fn put_block(out: &mut BytesMut, mut flags: u8, stream: u32, block: &[u8]) {
+    let (mut parts, mut kind) = (block.chunks(PAYLOAD_BYTES_MAX), kind::HEADERS);
+    while let Some(part) = parts.next() {
+        put(out, kind, if parts.len() == 0 { flags | flag::END_HEADERS } else { flags }, stream, part);
+        (kind, flags) = (kind::CONTINUATION, 0);
+    }
+}
+
 /// Appends a WINDOW_UPDATE or an RST_STREAM.
 pub fn put_number(out: &mut BytesMut, kind: u8, stream: u32, number: u32) {
     put(out, kind, 0, stream, &number.to_be_bytes());

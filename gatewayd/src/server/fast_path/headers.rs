@@ -1,4 +1,4 @@
-//! Recognises the headers of unary key-value calls (HPACK, RFC 7541) without a dynamic table.
+//! Recognises the headers of the calls that the fast path serves (HPACK, RFC 7541) without a dynamic table.
 //!
 //! hyper owns the connection's dynamic table. A block is recognised only if it neither references nor modifies that
 //! table, so that hyper does not need to see it. Clients send such blocks once they learn that the server's table size
@@ -6,8 +6,10 @@
 
 use super::huffman;
 use crate::auth::Credential;
+use crate::etcd::{CallOptions, UnaryCall};
 use crate::pipeline::deadline::parse_timeout_ms;
 use bytes::{BufMut, BytesMut};
+use http::HeaderValue;
 use std::sync::Arc;
 
 /// The maximum number of cached header blocks. A client typically sends one distinct block per method.
@@ -23,7 +25,7 @@ pub(crate) const STATIC_MAX: usize = 61;
 /// The HPACK instruction that sets the dynamic table size to 0.
 const NO_TABLE: u8 = 0x20;
 
-/// A gRPC method that the fast path serves.
+/// A native gRPC method that the fast path serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Method {
     /// Writes a key.
@@ -36,21 +38,35 @@ pub enum Method {
     Txn,
 }
 
-/// The headers of a call.
+/// The headers of a call. Calls with credentials other than a token go to hyper, because the fast path caches header
+/// blocks and must not retain passwords.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Head {
-    /// The method being called.
-    pub method: Method,
-    /// The client's deadline (`grpc-timeout`).
-    pub timeout_ms: Option<u64>,
-    /// The bearer token. Calls with other credentials go to hyper, because the fast path caches header blocks and must
-    /// not retain passwords.
-    pub token: Option<Arc<Credential>>,
+pub enum Head {
+    /// A call on the gRPC port.
+    Kv {
+        /// The method being called.
+        method: Method,
+        /// The client's deadline (`grpc-timeout`).
+        timeout_ms: Option<u64>,
+        /// The bearer token.
+        token: Option<Arc<Credential>>,
+    },
+    /// A call on the etcd port.
+    Etcd {
+        /// The method being called.
+        call: UnaryCall,
+        /// The client's deadline, and whether it requires a leader.
+        options: CallOptions,
+        /// The `token` header, which is marked as sensitive (SEC-13).
+        token: Option<HeaderValue>,
+    },
 }
 
 /// The header decoding state of one connection.
 #[derive(Debug, Default)]
 pub struct Headers {
+    /// Whether the connection belongs to the etcd port.
+    is_etcd: bool,
     /// Whether the client has set its table size to 0, so that no entries can be added.
     has_no_table: bool,
     cache: Vec<(Vec<u8>, Head)>,
@@ -59,6 +75,10 @@ pub struct Headers {
 }
 
 impl Headers {
+    pub(super) fn for_etcd() -> Headers {
+        Headers { is_etcd: true, ..Headers::default() }
+    }
+
     /// Parses a complete header block. Returns `None` if the call must go to hyper.
     pub fn recognise(&mut self, block: &[u8]) -> Option<Head> {
         if let Some((_, head)) = self.cache.iter().find(|(known, _)| known == block) {
@@ -124,6 +144,7 @@ impl Headers {
             return None;
         }
         let (mut method, mut timeout_ms, mut token) = (None, None, None);
+        let (mut etcd_call, mut needs_leader, mut etcd_token) = (None, false, None);
         let (mut seen, mut rest) = (Vec::new(), Reader(block));
         while !rest.0.is_empty() {
             let (name, value) = match self.next_field(&mut rest)? {
@@ -141,9 +162,15 @@ impl Headers {
             }
             seen.push(name);
             match (name, &value[..]) {
+                (Name::Path, path) if self.is_etcd => etcd_call = Some(UnaryCall::find(path)?),
                 (Name::Path, path) => method = Some(method_of(path)?),
                 (Name::Timeout, text) => timeout_ms = Some(parse_timeout_ms(str::from_utf8(text).ok()?)?),
-                (Name::Authorization, text) if text.len() <= TOKEN_BYTES_MAX => {
+                (Name::HasLeader, text) => needs_leader = text == b"true",
+                // A space would follow a scheme such as `Basic`.
+                (Name::Token, text) if !text.contains(&b' ') => {
+                    etcd_token.insert(HeaderValue::from_bytes(text).ok()?).set_sensitive(true);
+                }
+                (Name::Authorization, text) if !self.is_etcd && text.len() <= TOKEN_BYTES_MAX => {
                     token = Some(Arc::new(Some(Credential::parse(text)).filter(Credential::is_token)?));
                 }
                 (Name::Authority, text) if http::uri::Authority::try_from(text).is_ok() => {}
@@ -156,7 +183,10 @@ impl Headers {
                 _ => return None,
             }
         }
-        let head = Head { method: method?, timeout_ms, token };
+        let head = match etcd_call {
+            Some(call) => Head::Etcd { call, options: CallOptions { timeout_ms, needs_leader }, token: etcd_token },
+            None => Head::Kv { method: method?, timeout_ms, token },
+        };
         [Name::Method, Name::Scheme, Name::ContentType].iter().all(|name| seen.contains(name)).then_some(head)
     }
 }
@@ -179,6 +209,8 @@ enum Name {
     ContentType,
     Timeout,
     Authorization,
+    Token,
+    HasLeader,
     Encoding,
     /// A header that hyper must handle.
     Unusual,
@@ -198,6 +230,9 @@ impl Name {
             b"content-type" => Name::ContentType,
             b"grpc-timeout" => Name::Timeout,
             b"authorization" => Name::Authorization,
+            b"token" => Name::Token,
+            b"hasleader" => Name::HasLeader,
+            b"origin" | b"grpc-metadata-hasleader" => Name::Unusual,
             b"grpc-encoding" => Name::Encoding,
             b"content-length" | b"content-encoding" | b"connection" | b"keep-alive" | b"proxy-connection"
             | b"transfer-encoding" | b"upgrade" | b"host" | b"expect" => Name::Unusual,
@@ -338,7 +373,7 @@ mod tests {
     }
 
     fn head(method: Method, timeout_ms: Option<u64>) -> Option<Head> {
-        Some(Head { method, timeout_ms, token: None })
+        Some(Head::Kv { method, timeout_ms, token: None })
     }
 
     #[test]
@@ -364,6 +399,28 @@ mod tests {
             let mut headers = Headers::default();
             assert_eq!(headers.recognise(&block), expected, "{}", block.escape_ascii());
             assert_eq!(headers.recognise(&block), expected, "cached result");
+        }
+    }
+
+    #[test]
+    fn the_etcd_port_recognises_only_its_own_unary_calls() {
+        let put = "/etcdserverpb.KV/Put";
+        let more = [("token", "secret"), ("hasleader", "true"), ("grpc-timeout", "2S"), ("client-api-version", "3.5")];
+        let head = Headers::for_etcd().recognise(&block(put, &more)).unwrap();
+        let options = CallOptions { timeout_ms: Some(2_000), needs_leader: true };
+        let (call, token) = (UnaryCall::find(put.as_bytes()).unwrap(), Some(HeaderValue::from_static("secret")));
+        assert_eq!(head, Head::Etcd { call, options, token });
+        assert!(!format!("{head:?}").contains("secret"), "SEC-13");
+        assert_eq!(Headers::default().recognise(&block(put, &[])), None);
+        for block in [
+            block("/mareedb.v1.Kv/Put", &[]),
+            block("/etcdserverpb.Watch/Watch", &[]),
+            block("/v3lockpb.Lock/Lock", &[]),
+            block(put, &[("origin", "http://example.com")]),
+            block(put, &[("token", "Basic YTpi")]),
+            block(put, &[("authorization", "Bearer maree_a_b")]),
+        ] {
+            assert_eq!(Headers::for_etcd().recognise(&block), None, "{}", block.escape_ascii());
         }
     }
 

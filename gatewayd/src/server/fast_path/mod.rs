@@ -1,35 +1,41 @@
-//! A low-overhead path for unary key-value calls over gRPC.
+//! A low-overhead path for unary gRPC calls: the native key-value calls, and the small calls of the etcd API.
 //!
 //! For such a call, hyper, tower and tonic take longer than all other work combined. A dedicated task therefore owns
-//! the socket, intercepts these calls ([`connection`]) and proxies everything else to hyper over an in-memory pipe.
-//! Both paths admit a call through `pipeline::admit`.
+//! the socket, intercepts these calls ([`connection`]) and relays everything else to hyper over an in-memory pipe. On
+//! the etcd port, "hyper" stands for its h2 library. Both paths admit a call through `pipeline::admit`.
 //!
-//! The fast path does not handle streaming calls, compressed messages or REST.
+//! The fast path does not handle streams of requests, compressed messages, JSON or REST.
 
 mod calls;
 pub mod connection;
 pub(crate) mod frames;
 pub mod headers;
 pub(crate) mod huffman;
+pub(super) mod relay;
 #[cfg(test)]
 mod tests;
 
-use crate::auth::{Caller, Client};
+use crate::auth::Client;
+use crate::etcd::{EtcdApi, UnaryBody};
 use crate::grpc::PREFIX_BYTES;
-use crate::limits::byte_budget::{self, RequestCapacity};
-use crate::limits::responses::{self, ClientResponses, OpenRequest, ResponseCapacity};
-use crate::pipeline::{self, Rejection};
+use crate::limits::byte_budget;
+use crate::limits::responses::{self, ClientResponses, OpenRequest, ResponseCapacity, ResponseKind};
+use crate::pipeline::{self, Admitted, Rejection};
 use crate::service::kv::KvService;
 use crate::tls::Socket;
+use axum::body::Body;
 use bytes::{Buf, Bytes, BytesMut};
-use calls::{KvResponse, execute};
-use connection::{Connection, Event, Violation, WAITING_MAX};
+use calls::Response;
+use connection::{Connection, Event, HELD_MAX, Violation, WAITING_MAX};
 use futures::StreamExt;
 use futures::future::{AbortHandle, Abortable, Aborted};
 use futures::stream::FuturesUnordered;
 use headers::Head;
 use http::HeaderMap;
+use http_body_util::BodyExt;
+use hyper::body::Frame;
 use mareedb_api::ApiError;
+use relay::SocketEnd;
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::io;
@@ -38,14 +44,20 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::io::poll_read_buf;
+use tonic::Status;
 
 /// The initial read size, which grows whenever a read fills the buffer.
 const READ_BYTES: usize = 4 << 10;
 /// The maximum read size.
 const READ_BYTES_MAX: usize = 64 << 10;
+/// Reading pauses while more than this waits for the client. Large responses and relayed frames stay below it, so they
+/// do not delay the client's other requests.
+const UNWRITTEN_MAX: usize = 3 * WAITING_MAX;
+/// The unit in which the frames that flow control holds back from hyper are charged to the response budget.
+const HELD_STEP_BYTES: usize = 64 << 10;
 /// The limit on rapid resets (calls that arrive together with their cancellation) in excess of completed calls. They
 /// cost work but do not count as in flight. The limit is high because, after a network stall, every call whose deadline
 /// has expired arrives this way.
@@ -58,29 +70,42 @@ const CHECKS_PER_TIMEOUT: u32 = 16;
 /// A call whose request body is still arriving.
 struct Incoming {
     head: Head,
-    capacity: Arc<RequestCapacity>,
+    admitted: Admitted,
     body: BytesMut,
     since: Instant,
-    _open: Option<OpenRequest>,
+    _open: OpenRequest,
 }
 
-/// The header block of the response when all slots are in use. It is cached because rejections must be cheap.
+/// The header block of the native response when all slots are in use. Rejections must be cheap, so it is cached.
 static OVERLOADED: OnceLock<Bytes> = OnceLock::new();
 
-type Outcome = (u32, Result<Result<KvResponse, ApiError>, Aborted>);
+/// What a call has produced.
+enum Output {
+    Response(Result<Response, Status>),
+    /// The next frame of a streamed response, and the rest of its body.
+    Frame(Option<Frame<Bytes>>, Body),
+}
+
+type Outcome = (u32, Result<Output, Aborted>);
 
 /// A client's socket.
-pub struct ClientSocket {
+pub(super) struct ClientSocket {
     kv: Arc<KvService>,
+    /// Set on the etcd port.
+    etcd: Option<Arc<EtcdApi>>,
     client: Arc<Client>,
     socket: Socket,
     /// The pipe to hyper, or `None` once hyper has closed the connection.
-    hyper: Option<DuplexStream>,
+    hyper: Option<SocketEnd>,
     connection: Connection,
     responses: ClientResponses,
     incoming: BTreeMap<u32, Incoming>,
     running: FuturesUnordered<Pin<Box<dyn Future<Output = Outcome> + Send>>>,
     aborts: BTreeMap<u32, AbortHandle>,
+    /// The rest of each streamed response whose latest part is being sent.
+    streamed: BTreeMap<u32, Body>,
+    /// The capacity for hyper's frames that are blocked by flow control, in units of [`HELD_STEP_BYTES`].
+    held: Vec<ResponseCapacity>,
     /// The capacity held by responses that are blocked by flow control.
     waiting: BTreeMap<u32, ResponseCapacity>,
     /// The capacity held by fully buffered responses, each with the value of `written` at which it is released.
@@ -102,24 +127,30 @@ pub struct ClientSocket {
 impl ClientSocket {
     /// Wraps `socket`, whose HTTP/2 preface has already been read. Traffic that the fast path does not serve goes
     /// through the `hyper` pipe.
-    pub fn new(
+    pub(super) fn new(
         kv: Arc<KvService>,
+        etcd: Option<Arc<EtcdApi>>,
         client: Arc<Client>,
         socket: Socket,
-        hyper: DuplexStream,
+        hyper: SocketEnd,
         responses: ClientResponses,
     ) -> ClientSocket {
         let limit = Duration::from_millis(kv.router.config.limits.timeout_ms_max);
+        let connection =
+            etcd.as_ref().map_or_else(Connection::default, |_| Connection::for_etcd(kv.router.budgets.first_window));
         ClientSocket {
             kv,
+            etcd,
             client,
             socket,
             hyper: Some(hyper),
-            connection: Connection::default(),
+            connection,
             responses,
             incoming: BTreeMap::new(),
             running: FuturesUnordered::new(),
             aborts: BTreeMap::new(),
+            streamed: BTreeMap::new(),
+            held: Vec::new(),
             waiting: BTreeMap::new(),
             unwritten: VecDeque::new(),
             written: 0,
@@ -136,8 +167,8 @@ impl ClientSocket {
     ///
     /// # Errors
     /// Returns an error if the connection is lost, or if the client violates the protocol or stops reading.
-    pub async fn run(mut self) -> io::Result<()> {
-        poll_fn(|context| self.poll(context)).await
+    pub(super) async fn run(mut self) -> io::Result<()> {
+        self.responses.clone().scope(poll_fn(|context| self.poll(context))).await
     }
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -146,19 +177,28 @@ impl ClientSocket {
             while let Poll::Ready(Some((stream, outcome))) = self.running.poll_next_unpin(context) {
                 made_progress = true;
                 self.aborts.remove(&stream);
-                if let Ok(outcome) = outcome {
-                    self.respond(stream, outcome);
+                match outcome {
+                    Ok(Output::Response(response)) => self.respond(stream, response),
+                    Ok(Output::Frame(frame, rest)) => self.send_frame(stream, frame, rest),
+                    Err(Aborted) => {}
                 }
             }
-            made_progress |= self.poll_hyper(context)?;
+            made_progress |= self.charge_held();
+            made_progress |= self.poll_hyper(context);
             made_progress |= self.poll_write(context)?;
+            made_progress |= self.resume_streamed();
             if self.hyper.is_none() && !self.connection.has_calls() && self.is_written() {
                 return Pin::new(&mut self.socket).poll_shutdown(context);
             }
-            match self.poll_read(context)? {
-                Poll::Ready(0) => return Poll::Ready(Ok(())),
-                Poll::Ready(_) => made_progress = true,
-                Poll::Pending => {}
+            // Read all that has arrived, so that a call's headers are not separated from its body.
+            while let Poll::Ready(bytes) = self.poll_read(context)? {
+                if bytes == 0 && !made_progress {
+                    return Poll::Ready(Ok(()));
+                }
+                made_progress = true;
+                if bytes == 0 || self.connection.from_client.len() >= READ_BYTES_MAX {
+                    break;
+                }
             }
             if !made_progress && self.poll_timeouts(context)?.is_pending() {
                 return Poll::Pending;
@@ -174,7 +214,7 @@ impl ClientSocket {
 
     fn poll_read(&mut self, context: &mut Context<'_>) -> io::Result<Poll<usize>> {
         let connection = &mut self.connection;
-        if connection.out.len() > WAITING_MAX || connection.to_hyper.len() > WAITING_MAX {
+        if connection.out.len() > UNWRITTEN_MAX || connection.to_hyper.len() > WAITING_MAX {
             // Apply backpressure. This is polled again once the client or hyper has drained the buffer.
             return Ok(Poll::Pending);
         }
@@ -213,9 +253,15 @@ impl ClientSocket {
                 }
                 Poll::Pending => break,
             }
-            if self.connection.out.is_empty() {
-                self.connection.send_waiting();
-            }
+        }
+        if made_progress && self.connection.out.is_empty() {
+            // An idle connection keeps no buffer. hyper goes first, because large responses would leave it no space.
+            self.connection.out = BytesMut::new();
+            self.connection.forward_to_client();
+            self.connection.send_waiting();
+        }
+        if std::mem::take(&mut self.connection.has_sent_data) {
+            self.responses.on_progress();
         }
         // The TLS layer may have buffered some data.
         let _ = Pin::new(&mut self.socket).poll_flush(context)?;
@@ -242,51 +288,35 @@ impl ClientSocket {
         self.written + self.connection.out.len() as u64
     }
 
+    /// Charges the frames that flow control holds back from hyper. If the budget is exhausted, hyper keeps the
+    /// following ones. Returns whether more may be held now.
+    fn charge_held(&mut self) -> bool {
+        let steps = self.connection.held_bytes().min(HELD_MAX).div_ceil(HELD_STEP_BYTES);
+        // Until then, the frames may only have moved to the output buffer.
+        if self.connection.out.len() <= WAITING_MAX {
+            self.held.truncate(steps);
+        }
+        let (budget, before) = (&self.kv.router.response_bytes, self.held.len());
+        self.held.extend((before..steps).map_while(|_| ResponseKind::Read.reserve_for_client(budget, HELD_STEP_BYTES)));
+        self.connection.held_max = self.held.len() * HELD_STEP_BYTES;
+        self.held.len() > before
+    }
+
     /// Exchanges bytes with hyper. Returns whether any progress was made.
-    fn poll_hyper(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
-        let mut made_progress = false;
+    fn poll_hyper(&mut self, context: &Context<'_>) -> bool {
         let connection = &mut self.connection;
-        let Some(hyper) = &mut self.hyper else {
-            // hyper has closed the connection, so only the remaining calls matter.
-            connection.forward_to_client();
-            if frames::complete_frame_len(&connection.from_hyper).is_none() {
-                // hyper stopped in the middle of a frame.
-                connection.from_hyper.clear();
-            }
-            let was_full = !connection.to_hyper.is_empty();
-            connection.to_hyper.clear();
-            return Ok(was_full);
-        };
-        // Forward earlier output first. Large responses may have left no buffer space for it.
+        if let Some(made_progress) = self.hyper.as_ref().and_then(|hyper| hyper.exchange(connection, context)) {
+            return made_progress;
+        }
+        // hyper has closed the connection, so only the remaining calls matter.
+        connection.stop_accepting();
         connection.forward_to_client();
-        while !connection.to_hyper.is_empty() {
-            match Pin::new(&mut *hyper).poll_write(context, &connection.to_hyper) {
-                Poll::Ready(Ok(bytes)) if bytes > 0 => {
-                    connection.to_hyper.advance(bytes);
-                    made_progress = true;
-                }
-                // hyper is closing the connection and has stopped reading.
-                Poll::Ready(_) => connection.to_hyper.clear(),
-                Poll::Pending => break,
-            }
+        if frames::complete_frame_len(&connection.from_hyper).is_none() {
+            // hyper stopped in the middle of a frame.
+            connection.from_hyper.clear();
         }
-        while connection.from_hyper.len() <= WAITING_MAX {
-            let buffer = &mut connection.from_hyper;
-            let Poll::Ready(bytes) = poll_read_small(Pin::new(&mut *hyper), context, buffer) else {
-                if buffer.is_empty() {
-                    *buffer = BytesMut::new();
-                }
-                break;
-            };
-            made_progress = true;
-            if bytes? == 0 {
-                self.hyper = None;
-                connection.stop_accepting();
-                break;
-            }
-            connection.forward_to_client();
-        }
-        Ok(made_progress)
+        let was_full = !std::mem::take(&mut connection.to_hyper).is_empty();
+        self.hyper.take().is_some() || was_full
     }
 
     /// Processes buffered client input. Returns whether it produced any events.
@@ -314,6 +344,7 @@ impl ClientSocket {
                     }
                     self.incoming.remove(&stream);
                     self.waiting.remove(&stream);
+                    self.streamed.remove(&stream);
                     if let Some(abort) = self.aborts.remove(&stream) {
                         abort.abort();
                     }
@@ -330,23 +361,28 @@ impl ClientSocket {
 
     /// Admits a new call, or rejects it before reading its body if there is no capacity.
     fn start_call(&mut self, stream: u32, head: Head) {
-        let router = &self.kv.router;
-        match pipeline::admit(router, &self.client, head.method.operation(), true) {
-            Ok(capacity) => {
-                let incoming = Incoming {
-                    head,
-                    capacity: capacity.expect("capacity was requested for the body"),
-                    body: BytesMut::new(),
-                    since: Instant::now(),
-                    _open: Some(self.responses.open_request()),
-                };
+        // The body of an etcd call queues for memory later.
+        let (router, is_native) = (&self.kv.router, self.etcd.is_none());
+        match pipeline::admit(router, &self.client, head.operation(), is_native) {
+            Ok(admitted) => {
+                let _open = self.responses.open_request();
+                let incoming = Incoming { head, admitted, body: BytesMut::new(), since: Instant::now(), _open };
                 self.incoming.insert(stream, incoming);
             }
-            Err(Rejection::NoSlot) => {
-                let overloaded = OVERLOADED.get_or_init(|| error_headers(&router.overloaded()).freeze());
-                self.connection.fail(stream, overloaded);
+            Err(Rejection::NoSlot) if is_native => {
+                let overloaded = OVERLOADED.get_or_init(|| error_headers(&router.overloaded().to_status()).freeze());
+                self.connection.finish(stream, overloaded);
             }
-            Err(Rejection::Other(error)) => self.connection.fail(stream, &error_headers(&error)),
+            Err(rejection) => {
+                self.connection.finish(stream, &error_headers(&head.status_of(rejection.into_error(router))));
+            }
+        }
+    }
+
+    /// Fails a call whose body is still arriving.
+    fn reject(&mut self, stream: u32, error: ApiError) {
+        if let Some(Incoming { head, .. }) = self.incoming.remove(&stream) {
+            self.connection.finish(stream, &error_headers(&head.status_of(error)));
         }
     }
 
@@ -355,7 +391,7 @@ impl ClientSocket {
             return;
         };
         let max = PREFIX_BYTES + self.kv.router.body_bytes_max();
-        let error = if !incoming.capacity.grow(bytes.len()) {
+        let error = if incoming.admitted.capacity.as_ref().is_some_and(|capacity| !capacity.grow(bytes.len())) {
             Some(byte_budget::no_capacity())
         } else if incoming.body.len() + bytes.len() > max {
             Some(self.kv.router.too_large("message"))
@@ -363,54 +399,79 @@ impl ClientSocket {
             None
         };
         if let Some(error) = error {
-            if let Some(incoming) = self.incoming.remove(&stream) {
-                pipeline::count_rejection(&self.kv.router, incoming.head.method.operation(), error.code);
-                self.connection.fail(stream, &error_headers(&error));
-            }
-            return;
+            pipeline::count_rejection(&self.kv.router, incoming.head.operation(), error.code);
+            return self.reject(stream, error);
         }
-        if is_end && incoming.body.is_empty() {
+        if is_end && incoming.body.is_empty() && self.etcd.is_none() {
             incoming.body = bytes;
         } else {
-            // Copy the chunk, so that a slow request does not pin a much larger receive buffer.
+            // Copy the chunk, so that a slow or queued request does not pin a much larger receive buffer.
             append_chunk(&mut incoming.body, &bytes);
         }
-        if !is_end {
-            return;
+        if is_end && let Some(Incoming { head, admitted, body, _open, .. }) = self.incoming.remove(&stream) {
+            let response = head.execute(&self.kv, self.etcd.as_ref(), self.client.clone(), body.freeze());
+            self.start(stream, async move {
+                let _held = (admitted, _open);
+                Output::Response(response.await)
+            });
         }
-        let Some(incoming) = self.incoming.remove(&stream) else {
-            return;
-        };
-        let Incoming { mut head, capacity, body, _open, .. } = incoming;
-        let caller = Caller::new(self.client.clone(), head.token.take());
-        let (kv, body) = (self.kv.clone(), body.freeze());
-        let (abort, registration) = AbortHandle::new_pair();
-        self.aborts.insert(stream, abort);
-        self.running.push(Box::pin(async move {
-            let outcome = Abortable::new(execute(kv, caller, head, body), registration).await;
-            drop((capacity, _open));
-            (stream, outcome)
-        }));
     }
 
-    fn respond(&mut self, stream: u32, outcome: Result<KvResponse, ApiError>) {
+    /// Runs the next step of a call, unless the client cancels the call first.
+    fn start(&mut self, stream: u32, step: impl Future<Output = Output> + Send + 'static) {
+        let (abort, registration) = AbortHandle::new_pair();
+        self.aborts.insert(stream, abort);
+        self.running.push(Box::pin(async move { (stream, Abortable::new(step, registration).await) }));
+    }
+
+    fn respond(&mut self, stream: u32, response: Result<Response, Status>) {
         self.rapid_resets = self.rapid_resets.saturating_sub(1);
-        let response = match outcome {
-            Ok(response) => response,
-            Err(error) => return self.connection.fail(stream, &error_headers(&error)),
+        let capacity = match response {
+            Ok(Response::Kv(response)) => {
+                let (kind, len) = (response.method().operation().response, response.len());
+                let Some(capacity) = self.responses.reserve(kind, &self.kv.router.response_bytes, len) else {
+                    return self.connection.finish(stream, &error_headers(&responses::no_capacity().to_status()));
+                };
+                self.connection.respond(stream, len, |out| response.encode(out));
+                capacity
+            }
+            Ok(Response::Etcd(UnaryBody::Whole(encoded, capacity))) => {
+                let message = &encoded[PREFIX_BYTES..];
+                self.connection.respond(stream, message.len(), |out| out.extend_from_slice(message));
+                capacity
+            }
+            Ok(Response::Etcd(UnaryBody::Streamed(body))) => {
+                return self.send_frame(stream, Some(Frame::data(Bytes::new())), body);
+            }
+            Err(status) => return self.connection.finish(stream, &error_headers(&status)),
         };
-        let kind = response.method().operation().response;
-        let len = response.len();
-        let Some(capacity) = self.responses.reserve(kind, &self.kv.router.response_bytes, len) else {
-            let error = responses::no_capacity();
-            return self.connection.fail(stream, &error_headers(&error));
-        };
-        self.connection.respond(stream, len, |out| response.encode(out));
         if self.connection.is_waiting(stream) {
             self.waiting.insert(stream, capacity);
         } else {
             self.unwritten.push_back((self.queued(), capacity));
         }
+    }
+
+    /// Sends a frame of a streamed response. Such a response ends with trailers, even after an error.
+    fn send_frame(&mut self, stream: u32, frame: Option<Frame<Bytes>>, rest: Body) {
+        match frame.map(|frame| frame.into_data().map_err(Frame::into_trailers)) {
+            Some(Ok(part)) => {
+                self.connection.respond_in_part(stream, part);
+                self.streamed.insert(stream, rest);
+            }
+            Some(Err(Ok(trailers))) => self.connection.finish(stream, &header_block(BytesMut::new(), &trailers)),
+            Some(Err(Err(_))) | None => self.connection.reset(stream),
+        }
+    }
+
+    /// Requests the next frame of each streamed response whose latest part has been sent. Returns whether any was.
+    fn resume_streamed(&mut self) -> bool {
+        let sent: Vec<_> = self.streamed.extract_if(.., |stream, _| !self.connection.is_waiting(*stream)).collect();
+        let made_progress = !sent.is_empty();
+        for (stream, mut body) in sent {
+            self.start(stream, async move { Output::Frame(body.frame().await.and_then(Result::ok), body) });
+        }
+        made_progress
     }
 
     /// Times out incomplete requests and unread responses. Returns `Ready` after each periodic check.
@@ -443,14 +504,13 @@ impl ClientSocket {
         for stream in unread {
             tracing::debug!("resetting a stream because the client is not reading it");
             self.waiting.remove(&stream);
+            self.streamed.remove(&stream);
             self.connection.reset(stream);
         }
         let incoming = self.incoming.iter();
         let late = incoming.filter(|(_, call)| now >= call.since + self.limit);
         for stream in late.map(|(stream, _)| *stream).collect::<Vec<_>>() {
-            self.incoming.remove(&stream);
-            let error = byte_budget::timed_out();
-            self.connection.fail(stream, &error_headers(&error));
+            self.reject(stream, byte_budget::timed_out());
         }
         Ok(Poll::Ready(()))
     }
@@ -484,14 +544,19 @@ fn poll_read_small(
     Poll::Ready(Ok(bytes.filled().len()))
 }
 
-/// Encodes an error as a trailers-only header block that does not use the dynamic table.
-fn error_headers(error: &ApiError) -> BytesMut {
+/// Encodes an error as a trailers-only header block.
+fn error_headers(status: &Status) -> BytesMut {
     let mut headers = HeaderMap::new();
     // This cannot fail, because the message is percent-encoded.
-    let _ = error.to_status().add_header(&mut headers);
+    let _ = status.add_header(&mut headers);
     let mut block = BytesMut::from(&b"\x88"[..]);
     headers::put_field(&mut block, b"content-type", b"application/grpc");
-    for (name, value) in &headers {
+    header_block(block, &headers)
+}
+
+/// Appends fields to a header block without using the dynamic table.
+fn header_block(mut block: BytesMut, fields: &HeaderMap) -> BytesMut {
+    for (name, value) in fields {
         headers::put_field(&mut block, name.as_str().as_bytes(), value.as_bytes());
     }
     block

@@ -3,10 +3,12 @@ use crate::limits::responses::Watchdog;
 use crate::router::tests::TestNode;
 use bytes::BufMut;
 use frames::{flag, kind};
+use futures::FutureExt;
 use mareedb_config::Config;
 use socket2::SockRef;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, duplex, sink};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::task::unconstrained;
 use tokio::time::timeout;
 
 fn local() -> Arc<Client> {
@@ -41,10 +43,10 @@ async fn serve(kv: Arc<KvService>, bytes: BytesMut) -> io::Result<()> {
     let client = TcpStream::connect(listener.local_addr()?).await?;
     let (mut reader, mut writer) = client.into_split();
     let (socket, _) = listener.accept().await?;
-    let (near, _hyper) = duplex(64 << 10);
+    let (near, _hyper) = relay::pipe();
     let limit = Duration::from_secs(10);
     let responses = Watchdog::new(limit).responses();
-    let served = ClientSocket::new(kv, local(), Box::new(socket), near, responses).run();
+    let served = ClientSocket::new(kv, None, local(), Box::new(socket), near, responses).run();
     let sent = async {
         // The write fails if the server closes the connection first.
         let _ = writer.write_all(&bytes).await;
@@ -68,16 +70,16 @@ async fn client_is_disconnected_only_if_it_cancels_every_call() {
 
 /// Returns the server socket, the client socket and hyper's end of the pipe. The kernel buffers towards the client have
 /// `buffer` bytes.
-async fn connect(kv: Arc<KvService>, buffer: u32) -> (ClientSocket, TcpStream, DuplexStream) {
+async fn connect(kv: Arc<KvService>, buffer: u32) -> (ClientSocket, TcpStream, relay::HyperEnd) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = TcpSocket::new_v4().unwrap();
     client.set_recv_buffer_size(buffer).unwrap();
     let client = client.connect(listener.local_addr().unwrap()).await.unwrap();
     let (socket, _) = listener.accept().await.unwrap();
     SockRef::from(&socket).set_send_buffer_size(buffer as usize).unwrap();
-    let (near, hyper) = duplex(64 << 10);
+    let (near, hyper) = relay::pipe();
     let responses = Watchdog::new(Duration::from_secs(60)).responses();
-    (ClientSocket::new(kv, local(), Box::new(socket), near, responses), client, hyper)
+    (ClientSocket::new(kv, None, local(), Box::new(socket), near, responses), client, hyper)
 }
 
 /// The byte budget accounts only for the message's own bytes.
@@ -126,6 +128,32 @@ async fn a_connection_is_closed_when_hyper_ends_in_the_middle_of_a_frame() {
     drop(hyper);
     let served = timeout(Duration::from_secs(10), socket.run()).await;
     served.expect("the connection should close").unwrap();
+}
+
+/// The client reads from its socket, but opens no window.
+#[tokio::test]
+async fn frames_that_are_held_for_a_window_are_charged_to_the_response_budget() {
+    for is_exhausted in [false, true] {
+        let node = TestNode::new(Config::default());
+        let budget = &node.router.response_bytes;
+        let (mut socket, _client, mut hyper) = connect(node.services.kv.clone(), 1 << 20).await;
+        let (input, _sender) = tokio::io::duplex(1);
+        socket.socket = Box::new(tokio::io::join(input, sink()));
+        assert!(budget.reserve(if is_exhausted { budget.max() } else { 0 }, budget.max()));
+        let data = hyper_data();
+        let mut write_and_poll = || {
+            let is_written = hyper.write_all(&data).now_or_never().is_some();
+            assert!(unconstrained(poll_fn(|context| socket.poll(context))).now_or_never().is_none());
+            is_written
+        };
+        while write_and_poll() || write_and_poll() {}
+        let held = socket.connection.held_bytes();
+        if is_exhausted {
+            assert!(held <= data.len(), "{held} bytes are not charged");
+        } else {
+            assert!(held > HELD_MAX && budget.is_full(budget.max() - HELD_MAX), "{held}");
+        }
+    }
 }
 
 /// The client keeps reading pings, so the socket itself always makes progress.

@@ -1,11 +1,9 @@
 //! Passes the requests that hyper and h2 receive on any port through the pipeline, and on to the port's API.
 
-mod etcd;
-
 use super::client_stream::Requests;
 use super::{KEEP_ALIVE, Port};
 use crate::auth::{Caller, Client, Transport};
-use crate::etcd::EtcdApi;
+use crate::etcd::{EtcdApi, Format, Target};
 use crate::grpc;
 use crate::grpc::decompression::{Encoding, Inflated};
 use crate::limits::byte_budget::{Metered, RequestCapacity};
@@ -19,6 +17,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures::future::{BoxFuture, Either, FutureExt, Ready, ready};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Version, header};
+use http_body_util::BodyExt;
 use hyper::service::Service;
 use mareedb_api::ApiError;
 use std::convert::Infallible;
@@ -90,8 +89,8 @@ impl Gate {
         }
     }
 
-    fn protocol(&self) -> Protocol {
-        if self.port() == Port::Rest { Protocol::Rest } else { Protocol::Grpc }
+    pub(super) fn etcd_api(&self) -> Option<Arc<EtcdApi>> {
+        if let Api::Etcd { calls, .. } = &self.api { Some(calls.clone()) } else { None }
     }
 
     pub(super) fn budgets(&self) -> &Budgets {
@@ -123,15 +122,31 @@ impl Gate {
         response
     }
 
-    fn rejected(&self, rejection: Rejection) -> Response<ResponseBody> {
-        match (rejection, self.protocol()) {
-            (Rejection::NoSlot, Protocol::Grpc) => {
+    fn rejected(&self, rejection: Rejection, protocol: Protocol, etcd: Option<Target>) -> Response<ResponseBody> {
+        match (rejection, etcd) {
+            (rejection, Some(target)) => target.rejected(rejection.into_error(&self.router)),
+            (Rejection::NoSlot, None) if protocol == Protocol::Grpc => {
                 let mut response = Response::new(ResponseBody::small(Body::empty()));
                 *response.headers_mut() = (*self.overloaded_headers).clone();
                 response
             }
-            (rejection, protocol) => error_response(rejection.into_error(&self.router), protocol),
+            (rejection, None) => error_response(rejection.into_error(&self.router), protocol),
         }
+    }
+
+    /// Returns the protocol and the operation of a request, and its target if it belongs to the etcd API.
+    fn classify<B>(&self, request: &Request<B>) -> (Protocol, Operation, Option<Target>) {
+        let path = request.uri().path();
+        if let Api::Rest(api) = &self.api {
+            return (Protocol::Rest, api.operations.find(request.method(), path), None);
+        }
+        // The etcd port shares only the health service with the gRPC port.
+        let operation = operation::for_grpc(path);
+        if self.port() == Port::Grpc || operation == operation::HEALTH {
+            return (Protocol::Grpc, operation, None);
+        }
+        let target = Target::find(if is_grpc(request.headers()) { Format::Grpc } else { Format::Json }, path);
+        (Protocol::Etcd, target.operation(), Some(target))
     }
 
     fn common_headers<B>(&self, request: &Request<B>, allows_cors: bool) -> CommonHeaders {
@@ -186,11 +201,11 @@ fn is_grpc(headers: &HeaderMap) -> bool {
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// Converts an error into a response for the given protocol.
+/// Converts the error of a native request into a response.
 fn error_response(error: ApiError, protocol: Protocol) -> Response<ResponseBody> {
     let response = match protocol {
         Protocol::Rest => rest::failure(error),
-        Protocol::Grpc => error.to_status().into_http(),
+        Protocol::Grpc | Protocol::Etcd => error.to_status().into_http(),
     };
     response.map(ResponseBody::small)
 }
@@ -209,24 +224,35 @@ impl<B: ReceivedBody> Service<Request<B>> for Gate {
     type Future = Either<Ready<Served>, BoxFuture<'static, Served>>;
 
     fn call(&self, request: Request<B>) -> Self::Future {
-        let operation = match &self.api {
-            Api::Rest(api) => api.operations.find(request.method(), request.uri().path()),
-            Api::Grpc(_) | Api::Etcd { .. } => operation::for_grpc(request.uri().path()),
-        };
-        if let Api::Etcd { calls, .. } = &self.api
-            && operation != operation::HEALTH
-        {
-            return Either::Right(self.serve_etcd(calls.clone(), request.map(Body::new)));
-        }
-        let (open, headers) = (self.requests.open(), self.common_headers(&request, self.port() == Port::Rest));
+        let (protocol, operation, etcd) = self.classify(&request);
+        let (open, headers) = (self.requests.open(), self.common_headers(&request, protocol != Protocol::Grpc));
         if self.port() == Port::Grpc && !is_grpc(request.headers()) {
             return Either::Left(ready(Ok(headers.add_to(self.not_grpc()))));
         }
-        match pipeline::admit(&self.router, &self.client, &operation, !request.body().is_end_stream()) {
-            Ok(capacity) => Either::Right(self.run(self.serve_native(request, &operation, capacity), headers, open)),
-            Err(rejection) => Either::Left(ready(Ok(headers.add_to(self.rejected(rejection))))),
-        }
+        // The body of an etcd request queues for memory later, where a native request is rejected.
+        let reserves_body = etcd.is_none() && !request.body().is_end_stream();
+        let admitted = match pipeline::admit(&self.router, &self.client, &operation, reserves_body) {
+            Ok(admitted) => admitted,
+            Err(rejection) => return Either::Left(ready(Ok(headers.add_to(self.rejected(rejection, protocol, etcd))))),
+        };
+        let auth = RequestAuth::new(&request, operation.rule, protocol, self.client.clone());
+        let (Api::Etcd { calls, .. }, Some(target)) = (&self.api, etcd) else {
+            let response = self.serve_native(request, protocol, operation.response, auth, admitted.capacity);
+            return Either::Right(self.run(response, headers, open));
+        };
+        // Over HTTP/1, a stream's body continues after the response has started, and must not start the header timeout.
+        let open = (request.version() < Version::HTTP_2).then(|| Arc::new(open));
+        let (api, request) = (calls.clone(), request.map(|body| holding(body, open.clone())));
+        Either::Right(self.run(async move { api.serve(target, request, auth, admitted).await }, headers, open))
     }
+}
+
+/// Returns a body that holds `guard` until it is dropped.
+fn holding(body: impl ReceivedBody, guard: impl Send + 'static) -> Body {
+    Body::new(body.map_err(move |error| {
+        let _held = &guard;
+        error
+    }))
 }
 
 /// Reserves capacity for a response, or replaces it with an error. The request was already counted in the metrics when
@@ -268,12 +294,12 @@ impl Gate {
     fn serve_native<B: ReceivedBody>(
         &self,
         request: Request<B>,
-        operation: &Operation,
+        protocol: Protocol,
+        kind: ResponseKind,
+        auth: RequestAuth,
         capacity: Option<Arc<RequestCapacity>>,
     ) -> impl Future<Output = Response<ResponseBody>> + use<B> {
-        let (router, api, protocol, kind) =
-            (self.router.clone(), self.api.clone(), self.protocol(), operation.response);
-        let auth = RequestAuth::new(&request, operation.rule, protocol, self.client.clone());
+        let (router, api) = (self.router.clone(), self.api.clone());
         let has_error_details = request.uri().path().starts_with(GRPC_PATHS);
         let mut metered = Metered::request(request, capacity.clone(), Instant::now() + self.body_limit);
         let encoding = if protocol == Protocol::Grpc { Encoding::take(metered.headers_mut()) } else { None };
@@ -283,7 +309,7 @@ impl Gate {
         });
         let request = request.map(|body| auth.check_at_end(&router, body));
         async move {
-            let entry = match auth.authorize(&router).await {
+            let entry = match async { auth.authorize(&router, router.deadline(0)?).await }.await {
                 Ok(entry) => entry,
                 Err(error) => return error_response(error, protocol),
             };

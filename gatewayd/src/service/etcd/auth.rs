@@ -36,7 +36,7 @@ impl EtcdService {
     ) -> Result<pb::AuthenticateResponse, EtcdError> {
         let (router, pb::AuthenticateRequest { name, password }) = (&self.router, request);
         let policy = router.await_policy(ReadConsistency::Linearizable, deadline).await?;
-        router.check_transport(caller, &policy)?;
+        router.check_transport(&caller.client)?;
         if policy.mode == AuthMode::Off {
             return Err(EtcdError::AuthNotEnabled);
         }
@@ -63,13 +63,11 @@ impl EtcdService {
     /// Reports whether credentials are checked, and the version of the policy.
     pub(crate) async fn auth_status(
         &self,
-        caller: &Caller,
+        _: &Caller,
         _: pb::AuthStatusRequest,
         deadline: Instant,
     ) -> Result<pb::AuthStatusResponse, EtcdError> {
-        let fresh = ReadConsistency::Linearizable;
-        self.router.allow(caller, "etcd_auth_status", Requirement::AnyPermission, fresh, deadline).await?;
-        let policy = self.router.await_policy(fresh, deadline).await?;
+        let policy = self.router.await_policy(ReadConsistency::Linearizable, deadline).await?;
         Ok(pb::AuthStatusResponse {
             header: self.auth_header(deadline).await?,
             enabled: policy.mode != AuthMode::Off,

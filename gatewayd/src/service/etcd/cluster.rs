@@ -31,23 +31,18 @@ impl EtcdService {
         if status.is_restoring { Err(restoring()) } else { Ok(()) }
     }
 
-    /// Authorizes a maintenance call and returns its header. Neither needs a quorum if this node has its data.
-    async fn maintenance_header(
-        &self,
-        caller: &Caller,
-        deadline: Instant,
-    ) -> Result<Option<pb::ResponseHeader>, EtcdError> {
-        self.router.allow_keys(caller, OPERATION, Requirement::AnyPermission, ReadConsistency::Local, deadline).await?;
+    /// Returns the header of a maintenance call. It needs no quorum if this node has its data.
+    async fn maintenance_header(&self, deadline: Instant) -> Result<Option<pb::ResponseHeader>, EtcdError> {
         Ok(self.header(self.router.etcd_revision(deadline).await?.max(self.reported.revision())))
     }
 
     pub(crate) async fn status(
         &self,
-        caller: &Caller,
+        _: &Caller,
         _: pb::StatusRequest,
         deadline: Instant,
     ) -> Result<pb::StatusResponse, EtcdError> {
-        let header = self.maintenance_header(caller, deadline).await?;
+        let header = self.maintenance_header(deadline).await?;
         let view = self.router.view().ok_or(EtcdError::NoLeader)?;
         let group = view.group(ETCD_GROUP).ok_or(EtcdError::NoLeader)?;
         let leader = group.leader.filter(|leader| Some(*leader) != view.me.id || group.quorum_ok);
@@ -120,7 +115,7 @@ impl EtcdService {
     /// Lists no alarms. Writes resume by themselves when there is space again, so there is nothing to disarm.
     pub(crate) async fn alarm(
         &self,
-        caller: &Caller,
+        _: &Caller,
         request: pb::AlarmRequest,
         deadline: Instant,
     ) -> Result<pb::AlarmResponse, EtcdError> {
@@ -128,16 +123,16 @@ impl EtcdService {
             let message = "Maree-DB has no alarms to activate: maree-db-cli cluster status reports problems";
             return Err(EtcdError::Other(Code::Unimplemented, message.into()));
         }
-        Ok(pb::AlarmResponse { header: self.maintenance_header(caller, deadline).await?, alarms: Vec::new() })
+        Ok(pb::AlarmResponse { header: self.maintenance_header(deadline).await?, alarms: Vec::new() })
     }
 
     /// Does nothing, because storaged reclaims disk space in the background.
     pub(crate) async fn defragment(
         &self,
-        caller: &Caller,
+        _: &Caller,
         _: pb::DefragmentRequest,
         deadline: Instant,
     ) -> Result<pb::DefragmentResponse, EtcdError> {
-        Ok(pb::DefragmentResponse { header: self.maintenance_header(caller, deadline).await? })
+        Ok(pb::DefragmentResponse { header: self.maintenance_header(deadline).await? })
     }
 }

@@ -4,7 +4,6 @@ use crate::host::cluster::{Cluster, own_addr};
 use crate::host::groups::Groups;
 use crate::host::io::Io;
 use crate::messages::partition_report::{EtcdLimits, EtcdSettings};
-use mareedb_config::TlsMode;
 use mareedb_ipc::wire::ETCD_GROUP;
 use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, Rules};
@@ -17,7 +16,7 @@ pub(super) fn is_usable(state: &PartitionState) -> bool {
 /// Returns the etcd settings in this node's configuration, or `None` if it does not serve that API.
 pub(super) fn own_etcd_settings(io: &Io) -> Option<EtcdSettings> {
     let etcd = Some(&io.config.etcd).filter(|etcd| etcd.enabled)?;
-    let scheme = if io.config.tls.mode == TlsMode::Required { "https" } else { "http" };
+    let scheme = if io.requires_tls() { "https" } else { "http" };
     let url = match etcd.advertise_url.as_str() {
         "" => format!("{scheme}://{}", own_addr(&io.config, etcd.port)),
         url => url.to_owned(),

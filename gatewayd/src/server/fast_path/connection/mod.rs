@@ -1,5 +1,5 @@
-//! Processes the frames of one connection without doing I/O. It intercepts unary key-value calls and forwards
-//! everything else between the client and hyper.
+//! Processes the frames of one connection without doing I/O. It intercepts unary calls and forwards everything else
+//! between the client and hyper.
 //!
 //! hyper still manages the connection: settings, pings, the HPACK dynamic table, errors and shutdown. Three rules keep
 //! the intercepted streams from affecting it:
@@ -19,10 +19,14 @@ use tokio::time::Instant;
 
 /// The maximum number of open fast-path calls per connection. hyper has the same limit for its streams.
 const STREAMS_MAX: usize = crate::limits::STREAMS_MAX as usize;
-/// The number of forwarded streams to remember. Most of them are already closed.
-const FORWARDED_MAX: usize = 4 * STREAMS_MAX;
-/// Forwarding from hyper pauses when more than this many bytes are blocked by the client's window.
-const HELD_MAX: usize = 1 << 20;
+/// The number of closed streams whose late frames are still forwarded to hyper.
+const CLOSED_MAX: usize = STREAMS_MAX;
+/// The highest value of [`Connection::held_max`].
+pub const HELD_MAX: usize = 1 << 20;
+/// The number of frames that are searched for the body of an etcd call.
+const LOOKAHEAD_FRAMES: usize = 2 * STREAMS_MAX;
+/// Space for the frames around a response message.
+const FRAMING_BYTES: usize = 80;
 /// The default size of the client's HPACK dynamic table.
 const TABLE_BYTES: u32 = 4096;
 /// The initial flow control window of a stream or connection.
@@ -31,7 +35,7 @@ const WINDOW: i64 = 65_535;
 /// advertises, because hyper delays its own updates too.
 const UNACKNOWLEDGED_MAX: u32 = 256 << 10;
 /// The size above which a buffer to the client or to hyper applies backpressure.
-pub const WAITING_MAX: usize = 64 << 10;
+pub const WAITING_MAX: usize = 32 << 10;
 
 /// The effect of a client frame on a fast-path call.
 #[derive(Debug, PartialEq, Eq)]
@@ -67,6 +71,8 @@ pub struct Violation(pub &'static str);
 #[derive(Debug)]
 pub struct Connection {
     headers: Headers,
+    /// The stream window that the etcd port advertises instead of hyper's (ETCD-17).
+    first_window: Option<u32>,
     /// Unprocessed bytes from the client.
     pub from_client: BytesMut,
     /// Bytes to forward to hyper.
@@ -81,8 +87,10 @@ pub struct Connection {
     streams: BTreeMap<u32, Stream>,
     /// The streams whose responses are blocked by flow control.
     waiting: VecDeque<u32>,
-    /// The streams recently forwarded to hyper, and whether each is closed.
+    /// The streams forwarded to hyper, and whether each is closed. An open one stays however many others follow it.
     forwarded: BTreeMap<u32, bool>,
+    /// The closed streams in `forwarded`, oldest first.
+    closed: VecDeque<u32>,
     /// The highest stream ID that the client has opened. `last_intercepted` is the highest on the fast path.
     last: u32,
     last_intercepted: u32,
@@ -99,6 +107,10 @@ pub struct Connection {
     /// Frames from hyper that are blocked by flow control.
     held: VecDeque<BytesMut>,
     held_bytes: usize,
+    /// Forwarding from hyper pauses when more than this many bytes are held.
+    pub held_max: usize,
+    /// Whether the fast path has sent data since this was last reset.
+    pub has_sent_data: bool,
     /// The time when the held frames last made progress, or when the first one was queued.
     held_since: Instant,
     /// Whether hyper's initial SETTINGS frame has been forwarded.
@@ -122,6 +134,8 @@ struct Stream {
     unacknowledged: u32,
     /// The unsent part of the response, and the time when it last made progress.
     response: Option<(Bytes, Instant)>,
+    /// Whether the response is sent in parts, so that the stream outlasts `response`.
+    is_streamed: bool,
 }
 
 /// The header block of a successful response: status 200 and the content type.
@@ -133,6 +147,7 @@ impl Default for Connection {
     fn default() -> Connection {
         Connection {
             headers: Headers::default(),
+            first_window: None,
             from_client: BytesMut::new(),
             to_hyper: BytesMut::new(),
             from_hyper: BytesMut::new(),
@@ -141,6 +156,7 @@ impl Default for Connection {
             streams: BTreeMap::new(),
             waiting: VecDeque::new(),
             forwarded: BTreeMap::new(),
+            closed: VecDeque::new(),
             last: 0,
             last_intercepted: 0,
             last_allowed: u32::MAX,
@@ -150,6 +166,8 @@ impl Default for Connection {
             unacknowledged: 0,
             held: VecDeque::new(),
             held_bytes: 0,
+            held_max: HELD_MAX,
+            has_sent_data: false,
             held_since: Instant::now(),
             has_settings: false,
             settings: VecDeque::new(),
@@ -159,6 +177,11 @@ impl Default for Connection {
 }
 
 impl Connection {
+    /// Creates a connection on the etcd port, whose streams start with a window of `first_window` bytes.
+    pub fn for_etcd(first_window: u32) -> Connection {
+        Connection { headers: Headers::for_etcd(), first_window: Some(first_window), ..Connection::default() }
+    }
+
     /// Processes client input up to the next event. Returns `None` if the next frame is incomplete or the buffer to
     /// hyper is full.
     ///
@@ -205,14 +228,13 @@ impl Connection {
                 let plain = flag::END_HEADERS | flag::PADDED | flag::END_STREAM;
                 let block = frames::block(header, &frame[HEADER_BYTES..]);
                 if is_new && stream % 2 == 1 && header.flags & plain == flag::END_HEADERS {
-                    if let Some(head) = self.headers.recognise(block) {
+                    if let Some(head) = self.headers.recognise(block).filter(|_| self.may_intercept(stream)) {
                         return Ok(self.start_call(stream, head));
                     }
                 } else if let Some(first) = block.first() {
                     self.headers.on_forwarded(*first);
                 }
                 self.forwarded.entry(stream).or_insert(false);
-                self.evict_forwarded();
             }
             kind::DATA if self.streams.contains_key(&stream) => {
                 self.acknowledge(stream, header);
@@ -268,6 +290,28 @@ impl Connection {
         Ok(None)
     }
 
+    /// ETCD-17: an etcd call is intercepted only if its whole body has arrived within the first window. hyper serves
+    /// the others, whose bodies stay with the client until there is memory for them.
+    fn may_intercept(&self, stream: u32) -> bool {
+        let Some(first_window) = self.first_window else { return true };
+        if self.streams.len() >= STREAMS_MAX {
+            return false;
+        }
+        let (mut rest, mut bytes) = (&self.from_client[..], 0);
+        for _ in 0..LOOKAHEAD_FRAMES {
+            let Some(header) = Header::parse(rest) else { break };
+            let Some(after) = rest.get(HEADER_BYTES + header.len..) else { break };
+            if header.stream == stream && header.kind != kind::WINDOW_UPDATE {
+                bytes += header.len;
+                if header.kind != kind::DATA || header.has(flag::END_STREAM) {
+                    return header.kind == kind::DATA && bytes <= first_window as usize;
+                }
+            }
+            rest = after;
+        }
+        false
+    }
+
     fn start_call(&mut self, stream: u32, head: Head) -> Option<Event> {
         if stream > self.last_allowed {
             // The GOAWAY tells the client to retry this call on another connection.
@@ -278,7 +322,7 @@ impl Connection {
             return None;
         }
         self.last_intercepted = stream;
-        let open = Stream { window: self.stream_window, unacknowledged: 0, response: None };
+        let open = Stream { window: self.stream_window, unacknowledged: 0, response: None, is_streamed: false };
         self.streams.insert(stream, open);
         Some(Event::Started { stream, head })
     }
@@ -304,19 +348,13 @@ impl Connection {
 
     /// Records that hyper or the client has closed a forwarded stream.
     fn on_stream_closed(&mut self, stream: u32) {
-        if let Some(is_closed) = self.forwarded.get_mut(&stream) {
-            *is_closed = true;
-        }
-    }
-
-    /// Evicts the oldest closed stream if too many are tracked. An open stream stays assigned to hyper however many
-    /// others follow it.
-    fn evict_forwarded(&mut self) {
-        if self.forwarded.len() > FORWARDED_MAX {
-            let closed = self.forwarded.iter().find(|(_, is_closed)| **is_closed);
-            if let Some(stream) = closed.map(|(stream, _)| *stream) {
-                self.forwarded.remove(&stream);
-            }
+        let Some(is_closed) = self.forwarded.get_mut(&stream).filter(|is_closed| !**is_closed) else { return };
+        *is_closed = true;
+        self.closed.push_back(stream);
+        if self.closed.len() > CLOSED_MAX
+            && let Some(oldest) = self.closed.pop_front()
+        {
+            self.forwarded.remove(&oldest);
         }
     }
 
@@ -352,15 +390,14 @@ impl Connection {
 
     /// Sends a header block.
     fn put_headers(&mut self, stream: u32, flags: u8, block: &[u8]) {
-        let flags = flag::END_HEADERS | flags;
         match self.smaller_table.take() {
-            None => frames::put(&mut self.out, kind::HEADERS, flags, stream, block),
+            None => frames::put_block(&mut self.out, flags, stream, block),
             Some(bytes) => {
                 // Announce the same size as hyper will, so that the client and hyper retain the same entries.
                 let mut with_size = BytesMut::new();
                 put_number(&mut with_size, 0x20, 5, bytes as usize);
                 with_size.put_slice(block);
-                frames::put(&mut self.out, kind::HEADERS, flags, stream, &with_size);
+                frames::put_block(&mut self.out, flags, stream, &with_size);
             }
         }
     }
@@ -371,6 +408,7 @@ impl Connection {
         if !self.streams.contains_key(&stream) {
             return;
         }
+        self.out.reserve(FRAMING_BYTES + len.min(PAYLOAD_BYTES_MAX));
         self.put_headers(stream, 0, HEADERS);
         let Some(open) = self.streams.get_mut(&stream) else {
             return;
@@ -397,8 +435,23 @@ impl Connection {
         }
     }
 
-    /// Fails a call with the error encoded in the header block `block`.
-    pub fn fail(&mut self, stream: u32, block: &[u8]) {
+    /// Sends a part of a response, which [`Connection::finish`] ends. The previous part must no longer be waiting.
+    pub fn respond_in_part(&mut self, stream: u32, part: Bytes) {
+        let Some(open) = self.streams.get_mut(&stream) else { return };
+        assert!(open.response.is_none(), "the parts of a response are sent one at a time");
+        let is_first = !std::mem::replace(&mut open.is_streamed, true);
+        if !part.is_empty() {
+            open.response = Some((part, Instant::now()));
+            self.waiting.push_back(stream);
+        }
+        if is_first {
+            self.put_headers(stream, 0, HEADERS);
+        }
+        self.send_waiting();
+    }
+
+    /// Ends a call with the status encoded in the header block `block`.
+    pub fn finish(&mut self, stream: u32, block: &[u8]) {
         if self.streams.remove(&stream).is_some() {
             self.put_headers(stream, flag::END_STREAM, block);
         }
@@ -417,6 +470,7 @@ impl Connection {
     }
 
     fn count_sent(&mut self, bytes: usize) {
+        self.has_sent_data = true;
         self.window -= i64::try_from(bytes).expect("frame lengths are bounded");
         self.unreported += u32::try_from(bytes).expect("frame lengths are bounded");
     }
@@ -490,13 +544,16 @@ impl Connection {
         if !part.is_empty() {
             *progress = Instant::now();
             open.window -= i64::try_from(part.len()).expect("frame lengths are bounded");
-            let is_complete = data.is_empty();
+            let (is_complete, is_streamed) = (data.is_empty(), open.is_streamed);
+            if is_complete {
+                open.response = None;
+            }
             frames::put(&mut self.out, kind::DATA, 0, stream, &part);
             self.count_sent(part.len());
-            if is_complete {
+            if is_complete && !is_streamed {
                 self.end(stream);
-                return false;
             }
+            return !is_complete;
         }
         true
     }
@@ -504,7 +561,7 @@ impl Connection {
     /// Inspects hyper's output and forwards it to the client.
     pub fn forward_to_client(&mut self) {
         while self.out.len() <= WAITING_MAX
-            && self.held_bytes <= HELD_MAX
+            && self.held_bytes <= self.held_max
             && let Some(len) = complete_frame_len(&self.from_hyper)
         {
             let mut frame = self.from_hyper.split_to(len);
@@ -530,7 +587,15 @@ impl Connection {
                     self.has_settings = true;
                     let mut settings = BytesMut::with_capacity(len + 6);
                     frames::put_header(&mut settings, header.len + 6, kind::SETTINGS, 0, 0);
-                    settings.put_slice(&frame[HEADER_BYTES..]);
+                    for mut entry in frame[HEADER_BYTES..].chunks(6) {
+                        match self.first_window {
+                            Some(bytes) if entry.starts_with(&setting::INITIAL_WINDOW_SIZE.to_be_bytes()) => {
+                                settings.put_u16(entry.get_u16());
+                                settings.put_u32(bytes);
+                            }
+                            _ => settings.put_slice(entry),
+                        }
+                    }
                     settings.put_u16(setting::HEADER_TABLE_SIZE);
                     settings.put_u32(0);
                     frame = settings;
@@ -564,6 +629,19 @@ impl Connection {
             }
             self.out.unsplit(frame);
         }
+    }
+
+    /// Returns how many more bytes hyper may start to write. It can always complete a frame.
+    pub fn room_for_hyper(&self) -> usize {
+        match complete_frame_len(&self.from_hyper) {
+            Some(_) => 0,
+            None => WAITING_MAX.saturating_sub(self.out.len()).max(1),
+        }
+    }
+
+    /// Returns the size of the frames from hyper that are blocked by flow control.
+    pub fn held_bytes(&self) -> usize {
+        self.held_bytes
     }
 
     /// Returns the time when the held frames from hyper last made progress, or `None` if there are none.

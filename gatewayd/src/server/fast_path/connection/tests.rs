@@ -45,8 +45,13 @@ fn forwarded(connection: &mut Connection) -> BytesMut {
     connection.to_hyper.split()
 }
 
+/// Takes the output as a socket would, which refills the buffer whenever it is empty.
 fn sent(connection: &mut Connection) -> Vec<(Header, BytesMut)> {
-    let mut out = connection.out.split();
+    let mut out = BytesMut::new();
+    while !connection.out.is_empty() {
+        out.unsplit(connection.out.split());
+        connection.send_waiting();
+    }
     let mut frames = Vec::new();
     while let Some(header) = Header::parse(&out) {
         let mut frame = out.split_to(HEADER_BYTES + header.len);
@@ -76,7 +81,7 @@ fn put_is_intercepted_and_other_frames_are_forwarded() {
     let data = frame(kind::DATA, flag::END_STREAM, 1, b"message");
     let all = [&start_call(1)[..], &hyper_call(3), &data, &update(3, 9)].concat();
     let intercepted = events(&mut connection, &all);
-    let head = Head { method: Method::Put, timeout_ms: None, token: None };
+    let head = Head::Kv { method: Method::Put, timeout_ms: None, token: None };
     assert_eq!(
         intercepted,
         [Event::Started { stream: 1, head }, Event::Body { stream: 1, bytes: b"message"[..].into(), is_end: true }]
@@ -250,7 +255,7 @@ fn received_data_is_acknowledged_and_a_rejected_upload_is_reset() {
     let frames = sent(&mut connection);
     let updates: Vec<_> = frames.iter().map(|(header, _)| header.stream).collect();
     assert_eq!(updates, [0, 1]);
-    connection.fail(1, b"\x88");
+    connection.finish(1, b"\x88");
     assert!(has_end(&sent(&mut connection), 1));
     assert_eq!(events(&mut connection, &part), []);
     assert_eq!(sent(&mut connection)[0].0.kind, kind::RST_STREAM);
@@ -278,6 +283,49 @@ fn excess_calls_are_rejected_and_trailers_end_a_body() {
     assert!(connection.next_event().is_err());
 }
 
+/// ETCD-17
+#[test]
+fn an_etcd_call_is_intercepted_only_with_its_whole_body_in_the_first_window() {
+    let mut connection = Connection::for_etcd(10);
+    let start = |stream| frame(kind::HEADERS, flag::END_HEADERS, stream, &head("/etcdserverpb.KV/Put"));
+    let data = |stream, flags, len| frame(kind::DATA, flags, stream, &vec![0; len]);
+    let (incomplete, large) = ([start(3), data(3, 0, 5)].concat(), [start(5), data(5, flag::END_STREAM, 11)].concat());
+    let all = [&start(1)[..], &incomplete, &data(1, 0, 10), &large, &data(1, flag::END_STREAM, 0)].concat();
+    let intercepted = events(&mut connection, &all);
+    assert!(matches!(intercepted[..], [Event::Started { stream: 1, .. }, _, Event::Body { is_end: true, .. }]));
+    assert_eq!(forwarded(&mut connection), [incomplete, large].concat());
+
+    // hyper accepts far more streams than the fast path.
+    let calls = (7..).step_by(2).take(STREAMS_MAX).map(|id| [start(id), data(id, flag::END_STREAM, 5)].concat());
+    let calls: Vec<_> = calls.collect();
+    events(&mut connection, &calls.concat());
+    assert_eq!(forwarded(&mut connection), calls[STREAMS_MAX - 1]);
+
+    connection.from_hyper.unsplit(frame(kind::SETTINGS, 0, 0, b"\0\x03\0\0\0\x09\0\x04\0\x01\0\0"));
+    connection.forward_to_client();
+    assert_eq!(sent(&mut connection)[0].1, b"\0\x03\0\0\0\x09\0\x04\0\0\0\x0a\0\x01\0\0\0\0"[..]);
+}
+
+#[test]
+fn a_part_of_a_response_is_kept_only_until_the_window_has_let_it_pass() {
+    let mut connection = Connection::default();
+    events(&mut connection, &start_call(1));
+    let part = Bytes::from(vec![7; 70_000]);
+    connection.respond_in_part(1, part.clone());
+    let mut frames = Vec::new();
+    for updates in [Vec::new(), [update(0, 70_000), update(1, 70_000)].concat()] {
+        assert!(connection.is_waiting(1) && !part.is_unique());
+        events(&mut connection, &updates);
+        frames.extend(sent(&mut connection));
+    }
+    assert!(!connection.is_waiting(1) && part.is_unique() && !has_end(&frames, 1));
+    connection.respond_in_part(1, Bytes::from_static(b"end"));
+    connection.finish(1, TRAILERS);
+    frames.extend(sent(&mut connection));
+    assert!(data_of(&frames, 1) == 70_003 && has_end(&frames, 1) && !connection.has_calls());
+    assert_eq!(frames.iter().filter(|(header, _)| header.kind == kind::HEADERS).count(), 2);
+}
+
 #[test]
 fn long_lived_forwarded_stream_is_not_evicted() {
     let mut connection = Connection::default();
@@ -290,7 +338,7 @@ fn long_lived_forwarded_stream_is_not_evicted() {
         connection.out.clear();
         forwarded(&mut connection);
     }
-    assert!(connection.forwarded.len() <= FORWARDED_MAX);
+    assert!(connection.forwarded.len() <= CLOSED_MAX + 1);
     events(&mut connection, &update(1, 9));
     assert_eq!(forwarded(&mut connection), update(1, 9));
 }

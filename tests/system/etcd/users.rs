@@ -93,6 +93,10 @@ impl Fixture<'_> {
         assert_eq!(error_of(anonymous.put("public/k", "v").await), "etcdserver: user name is empty");
         assert_eq!(error_of(stale.get("public/k").await), INVALID_TOKEN);
         assert_eq!(error_of(log_in(&anonymous, "anna", "a wrong guess").await), LOGIN_FAILED);
+        let mut maintenance = pb::maintenance_client::MaintenanceClient::new(stale.channel.clone());
+        assert_eq!(error_of(maintenance.status(pb::StatusRequest::default()).await), INVALID_TOKEN);
+        let mut auth = AuthClient::new(stale.channel.clone());
+        assert_eq!(error_of(auth.auth_status(pb::AuthStatusRequest::default()).await), INVALID_TOKEN);
         // Patroni discovers the members without a valid token.
         let mut cluster = pb::cluster_client::ClusterClient::new(stale.channel.clone());
         assert_eq!(cluster.member_list(pb::MemberListRequest::default()).await.unwrap().get_ref().members.len(), 3);

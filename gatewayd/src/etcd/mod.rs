@@ -21,6 +21,7 @@ pub use format::Format;
 pub(crate) use unary::UnaryBody;
 
 use crate::auth::Caller;
+use crate::limits::byte_budget::ByteBudget;
 use crate::limits::request_queue::RequestQueue;
 use crate::limits::responses::ResponseBody;
 use crate::pipeline::operation::{self, Shedding};
@@ -89,6 +90,11 @@ impl EtcdApi {
     pub(crate) fn new(router: Arc<Router>, service: Arc<EtcdService>) -> Arc<EtcdApi> {
         let requests = RequestQueue::new(router.request_bytes.clone(), router.budgets.waiting_requests);
         Arc::new(EtcdApi { router, service, requests })
+    }
+
+    /// Returns the budget for what has arrived of waiting requests.
+    pub(crate) fn waiting_budget(&self) -> &Arc<ByteBudget> {
+        self.requests.waiting_budget()
     }
 
     /// Serves an admitted request.

@@ -42,6 +42,11 @@ impl RequestQueue {
         RequestQueue { budget, waiting: ByteBudget::new(waiting_bytes), lanes, growing }
     }
 
+    /// Returns the budget for what has arrived of waiting requests.
+    pub(crate) fn waiting_budget(&self) -> &Arc<ByteBudget> {
+        &self.waiting
+    }
+
     /// Returns how much of the budget may be in use. An eighth is left to native requests, which cannot wait, and large
     /// requests leave another eighth to small ones.
     fn share(&self, is_large: bool) -> usize {

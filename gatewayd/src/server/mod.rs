@@ -75,6 +75,8 @@ const STOP_LIMIT: Duration = Duration::from_secs(3);
 /// The time after which an idle connection is closed at shutdown. It allows for requests in transit, but is short
 /// because new connections wait until this process has exited and the next gatewayd has started.
 const IDLE_LIMIT: Duration = Duration::from_millis(200);
+/// The reason for closing the connection of a stalled client.
+const NOT_READING: &str = "the client is not reading its responses";
 
 /// The port that accepted a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,6 +112,39 @@ impl ServerContext {
         // The sender lives as long as this process.
         let _ = self.stop.clone().wait_for(|stop| *stop).await;
         self.clients.closed().await;
+    }
+
+    /// Waits until the node cannot take part in its cluster.
+    async fn until_blocked(&self) {
+        let _ = self.blocked.clone().wait_for(|is_blocked| *is_blocked).await;
+    }
+
+    /// Waits until the client's certificate may no longer be valid.
+    async fn until_outdated(&self, client: &Client, renewals: Renewals) {
+        match client.certificate.as_ref() {
+            certificate @ Some(_) => self.peers.tls.outdated(renewals, certificate).await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Waits until a connection must be closed despite its open requests, and returns the reason. In-flight requests
+    /// get a grace period, after which watches and lease renewals move to another connection.
+    async fn until_forced_close(
+        &self,
+        client: &Client,
+        renewals: Renewals,
+        watchdog: &Watchdog,
+        is_etcd_grpc: bool,
+    ) -> &'static str {
+        tokio::select! {
+            () = watchdog.unread_response() => NOT_READING,
+            () = self.until_outdated(client, renewals).then(|()| sleep(STOP_LIMIT)) => {
+                "the client certificate may no longer be valid"
+            }
+            () = self.until_blocked().then(|()| sleep(STOP_LIMIT)), if is_etcd_grpc => {
+                "the node cannot take part in its cluster"
+            }
+        }
     }
 }
 
@@ -280,7 +315,8 @@ async fn serve_connection(context: ServerContext, stream: TcpStream, gate: Gate,
     }
     let ((near, far), etcd) = (relay::pipe(), gate.etcd_api());
     let protocol = if etcd.is_some() { Protocol::Etcd(far.grants()) } else { Protocol::Http2 };
-    let socket = ClientSocket::new(context.kv.clone(), etcd, gate.client().clone(), stream, near, watchdog.responses());
+    let client = gate.client().clone();
+    let socket = ClientSocket::new(context.kv.clone(), etcd, client.clone(), stream, near, watchdog.responses());
     // Most requests do not involve hyper, so the fast path runs in a separate task, which is aborted with this one.
     let mut serving = JoinSet::new();
     serving.spawn(pauses::serve(gate.connected_at(), socket.run()));
@@ -292,9 +328,12 @@ async fn serve_connection(context: ServerContext, stream: TcpStream, gate: Gate,
         return served;
     }
     // Let the remaining calls finish. No new calls are accepted.
-    match timeout(2 * limit, serving.join_next()).await? {
-        Some(served) => Ok(served??),
-        None => Ok(()),
+    let is_etcd = port == Port::Etcd;
+    tokio::select! {
+        Some(served) = serving.join_next() => Ok(served??),
+        reason = context.until_forced_close(&client, renewals, &watchdog, is_etcd) => Err(reason.into()),
+        // A streamed etcd response may take any time, as long as its client keeps reading.
+        () = sleep(2 * limit), if !is_etcd => Err("the remaining calls did not finish in time".into()),
     }
 }
 
@@ -336,7 +375,6 @@ async fn serve_http(
     protocol: Protocol,
 ) -> ServeResult {
     let client = gate.client().clone();
-    let certificate = client.certificate.as_ref();
     let (pauses, connected_at) = (context.router.pauses.clone(), gate.connected_at());
     let mut stop = context.stop.clone();
     let mut shutdown = context.router.shutdown.watch();
@@ -344,17 +382,12 @@ async fn serve_http(
     let is_http2 = !matches!(protocol, Protocol::Http1);
     let etcd_grants = if let Protocol::Etcd(grants) = protocol { Some(grants) } else { None };
     let is_etcd_grpc = etcd_grants.is_some();
-    let blocked = async || drop(context.blocked.clone().wait_for(|is_blocked| *is_blocked).await);
     let closing = Notify::new();
     let mut serving = pin!(if is_http2 && gate.port() != Port::Grpc {
         Box::pin(http2::serve(stream, etcd_grants, gate, watchdog, &closing)).left_future()
     } else {
         serve_with_hyper(stream, gate, watchdog, &closing).right_future()
     });
-    let outdated = async || match certificate {
-        Some(_) => context.peers.tls.outdated(renewals, certificate).await,
-        None => std::future::pending().await,
-    };
     let served = async {
         // When draining starts, HTTP/2 clients immediately get a GOAWAY. HTTP/1 clients get `Connection: close` with
         // their next response, and idle connections stay open because a request may be in transit.
@@ -362,8 +395,8 @@ async fn serve_http(
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => false,
                 () = pauses.wait_to_close(connected_at, is_http2) => false,
-                () = outdated() => false,
-                () = blocked(), if is_etcd_grpc => false,
+                () = context.until_outdated(&client, renewals) => false,
+                () = context.until_blocked(), if is_etcd_grpc => false,
                 Ok(()) = shutdown.changed(), if is_http2 => true,
             }
         };
@@ -383,16 +416,11 @@ async fn serve_http(
             served = serving.as_mut() => served,
             // hyper would keep waiting for a partial request or an unresponsive HTTP/2 client.
             () = watchdog.idle_for(IDLE_LIMIT) => Ok(()),
-            // Open watches and lease renewals move to another node.
-            () = blocked().then(|()| sleep(STOP_LIMIT)), if is_etcd_grpc => Ok(()),
         }
     };
-    let unread = "the client is not reading its responses";
     tokio::select! {
-        served = watchdog.serve(served) => served.unwrap_or_else(|| Err(unread.into())),
-        () = watchdog.unread_response() => Err(unread.into()),
-        // In-flight requests get a grace period, after which watches are terminated.
-        () = outdated().then(|()| sleep(STOP_LIMIT)) => Err("the client certificate may no longer be valid".into()),
+        served = watchdog.serve(served) => served.unwrap_or_else(|| Err(NOT_READING.into())),
+        reason = context.until_forced_close(&client, renewals, watchdog, is_etcd_grpc) => Err(reason.into()),
     }
 }
 

@@ -18,7 +18,7 @@ mod tests;
 use crate::auth::Client;
 use crate::etcd::{EtcdApi, UnaryBody};
 use crate::grpc::PREFIX_BYTES;
-use crate::limits::byte_budget;
+use crate::limits::byte_budget::{self, RequestCapacity};
 use crate::limits::responses::{self, ClientResponses, OpenRequest, ResponseCapacity, ResponseKind};
 use crate::pipeline::{self, Admitted, Rejection};
 use crate::service::kv::KvService;
@@ -44,8 +44,8 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_util::io::poll_read_buf;
 use tonic::Status;
 
@@ -56,8 +56,10 @@ const READ_BYTES_MAX: usize = 64 << 10;
 /// Reading pauses while more than this waits for the client. Large responses and relayed frames stay below it, so they
 /// do not delay the client's other requests.
 const UNWRITTEN_MAX: usize = 3 * WAITING_MAX;
-/// The unit in which the frames that flow control holds back from hyper are charged to the response budget.
+/// The unit in which relayed frames are charged to a budget while flow control blocks hyper.
 const HELD_STEP_BYTES: usize = 64 << 10;
+/// The most input that is read ahead for a blocked hyper.
+const READ_AHEAD_MAX: usize = 16 << 20;
 /// The limit on rapid resets (calls that arrive together with their cancellation) in excess of completed calls. They
 /// cost work but do not count as in flight. The limit is high because, after a network stall, every call whose deadline
 /// has expired arrives this way.
@@ -73,7 +75,6 @@ struct Incoming {
     admitted: Admitted,
     body: BytesMut,
     since: Instant,
-    _open: OpenRequest,
 }
 
 /// The header block of the native response when all slots are in use. Rejections must be cheap, so it is cached.
@@ -99,6 +100,8 @@ pub(super) struct ClientSocket {
     hyper: Option<SocketEnd>,
     connection: Connection,
     responses: ClientResponses,
+    /// Counts the fast-path calls as an open request until all of their responses are complete.
+    open: Option<OpenRequest>,
     incoming: BTreeMap<u32, Incoming>,
     running: FuturesUnordered<Pin<Box<dyn Future<Output = Outcome> + Send>>>,
     aborts: BTreeMap<u32, AbortHandle>,
@@ -106,6 +109,8 @@ pub(super) struct ClientSocket {
     streamed: BTreeMap<u32, Body>,
     /// The capacity for hyper's frames that are blocked by flow control, in units of [`HELD_STEP_BYTES`].
     held: Vec<ResponseCapacity>,
+    /// The capacity for input that has been read ahead for hyper, in the same units.
+    read_ahead: Vec<Arc<RequestCapacity>>,
     /// The capacity held by responses that are blocked by flow control.
     waiting: BTreeMap<u32, ResponseCapacity>,
     /// The capacity held by fully buffered responses, each with the value of `written` at which it is released.
@@ -146,11 +151,13 @@ impl ClientSocket {
             hyper: Some(hyper),
             connection,
             responses,
+            open: None,
             incoming: BTreeMap::new(),
             running: FuturesUnordered::new(),
             aborts: BTreeMap::new(),
             streamed: BTreeMap::new(),
             held: Vec::new(),
+            read_ahead: Vec::new(),
             waiting: BTreeMap::new(),
             unwritten: VecDeque::new(),
             written: 0,
@@ -168,7 +175,12 @@ impl ClientSocket {
     /// # Errors
     /// Returns an error if the connection is lost, or if the client violates the protocol or stops reading.
     pub(super) async fn run(mut self) -> io::Result<()> {
-        self.responses.clone().scope(poll_fn(|context| self.poll(context))).await
+        self.responses.clone().scope(poll_fn(|context| self.poll(context))).await?;
+        if self.hyper.is_none() {
+            // The TLS layer waits until the client has taken the data that it has buffered.
+            timeout(self.limit, self.socket.shutdown()).await??;
+        }
+        Ok(())
     }
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -187,8 +199,12 @@ impl ClientSocket {
             made_progress |= self.poll_hyper(context);
             made_progress |= self.poll_write(context)?;
             made_progress |= self.resume_streamed();
-            if self.hyper.is_none() && !self.connection.has_calls() && self.is_written() {
-                return Pin::new(&mut self.socket).poll_shutdown(context);
+            made_progress |= self.charge_read_ahead();
+            if !self.connection.has_calls() {
+                self.open = None;
+                if self.hyper.is_none() && self.is_written() {
+                    return Poll::Ready(Ok(()));
+                }
             }
             // Read all that has arrived, so that a call's headers are not separated from its body.
             while let Poll::Ready(bytes) = self.poll_read(context)? {
@@ -214,7 +230,7 @@ impl ClientSocket {
 
     fn poll_read(&mut self, context: &mut Context<'_>) -> io::Result<Poll<usize>> {
         let connection = &mut self.connection;
-        if connection.out.len() > UNWRITTEN_MAX || connection.to_hyper.len() > WAITING_MAX {
+        if connection.out.len() > UNWRITTEN_MAX || connection.to_hyper.len() > connection.to_hyper_max {
             // Apply backpressure. This is polled again once the client or hyper has drained the buffer.
             return Ok(Poll::Pending);
         }
@@ -302,6 +318,30 @@ impl ClientSocket {
         self.held.len() > before
     }
 
+    /// Charges the input that hyper has not read, and allows more of it while held frames block hyper's writes. hyper
+    /// stops reading when it cannot respond to a ping, and the window update that would unblock it may follow an
+    /// upload. Returns whether more may be read now.
+    fn charge_read_ahead(&mut self) -> bool {
+        let connection = &mut self.connection;
+        let is_blocked = connection.held_bytes() > connection.held_max;
+        let before = std::mem::replace(&mut connection.to_hyper_max, WAITING_MAX);
+        if !is_blocked && self.read_ahead.is_empty() {
+            return false;
+        }
+        let in_pipe = self.hyper.as_ref().map_or(0, SocketEnd::unread_bytes);
+        let excess = (in_pipe + connection.to_hyper.len()).saturating_sub(WAITING_MAX);
+        let steps = excess.min(READ_AHEAD_MAX).div_ceil(HELD_STEP_BYTES);
+        self.read_ahead.truncate(steps);
+        if is_blocked {
+            let budget = self.etcd.as_ref().map_or(&self.kv.router.request_bytes, |etcd| etcd.waiting_budget());
+            let reserve = |_| budget.reserve_request().filter(|capacity| capacity.grow(HELD_STEP_BYTES));
+            let missing = self.read_ahead.len()..steps;
+            self.read_ahead.extend(missing.map_while(reserve));
+            connection.to_hyper_max += (self.read_ahead.len() * HELD_STEP_BYTES).saturating_sub(in_pipe);
+        }
+        connection.to_hyper_max > before
+    }
+
     /// Exchanges bytes with hyper. Returns whether any progress was made.
     fn poll_hyper(&mut self, context: &Context<'_>) -> bool {
         let connection = &mut self.connection;
@@ -365,8 +405,8 @@ impl ClientSocket {
         let (router, is_native) = (&self.kv.router, self.etcd.is_none());
         match pipeline::admit(router, &self.client, head.operation(), is_native) {
             Ok(admitted) => {
-                let _open = self.responses.open_request();
-                let incoming = Incoming { head, admitted, body: BytesMut::new(), since: Instant::now(), _open };
+                self.open.get_or_insert_with(|| self.responses.open_request());
+                let incoming = Incoming { head, admitted, body: BytesMut::new(), since: Instant::now() };
                 self.incoming.insert(stream, incoming);
             }
             Err(Rejection::NoSlot) if is_native => {
@@ -408,10 +448,10 @@ impl ClientSocket {
             // Copy the chunk, so that a slow or queued request does not pin a much larger receive buffer.
             append_chunk(&mut incoming.body, &bytes);
         }
-        if is_end && let Some(Incoming { head, admitted, body, _open, .. }) = self.incoming.remove(&stream) {
+        if is_end && let Some(Incoming { head, admitted, body, .. }) = self.incoming.remove(&stream) {
             let response = head.execute(&self.kv, self.etcd.as_ref(), self.client.clone(), body.freeze());
             self.start(stream, async move {
-                let _held = (admitted, _open);
+                let _held = admitted;
                 Output::Response(response.await)
             });
         }

@@ -79,6 +79,11 @@ impl SocketEnd {
         shared.has_more_input = !connection.to_hyper.is_empty();
         (!shared.is_hyper_closed).then_some(has_input || has_output)
     }
+
+    /// Returns the number of bytes in the pipe that hyper has not read.
+    pub(super) fn unread_bytes(&self) -> usize {
+        self.0.lock().to_hyper.len()
+    }
 }
 
 impl Drop for SocketEnd {

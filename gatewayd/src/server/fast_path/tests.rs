@@ -6,7 +6,7 @@ use frames::{flag, kind};
 use futures::FutureExt;
 use mareedb_config::Config;
 use socket2::SockRef;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, copy, sink};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::unconstrained;
 use tokio::time::timeout;
@@ -137,13 +137,12 @@ async fn frames_that_are_held_for_a_window_are_charged_to_the_response_budget() 
         let node = TestNode::new(Config::default());
         let budget = &node.router.response_bytes;
         let (mut socket, _client, mut hyper) = connect(node.services.kv.clone(), 1 << 20).await;
-        let (input, _sender) = tokio::io::duplex(1);
-        socket.socket = Box::new(tokio::io::join(input, sink()));
+        let _sender = in_memory(&mut socket);
         assert!(budget.reserve(if is_exhausted { budget.max() } else { 0 }, budget.max()));
         let data = hyper_data();
         let mut write_and_poll = || {
             let is_written = hyper.write_all(&data).now_or_never().is_some();
-            assert!(unconstrained(poll_fn(|context| socket.poll(context))).now_or_never().is_none());
+            run_until_idle(&mut socket);
             is_written
         };
         while write_and_poll() || write_and_poll() {}
@@ -154,6 +153,67 @@ async fn frames_that_are_held_for_a_window_are_charged_to_the_response_budget() 
             assert!(held > HELD_MAX && budget.is_full(budget.max() - HELD_MAX), "{held}");
         }
     }
+}
+
+/// Makes the socket discard its output, and returns the source of its input.
+fn in_memory(socket: &mut ClientSocket) -> DuplexStream {
+    let (input, sender) = tokio::io::duplex(1 << 20);
+    socket.socket = Box::new(tokio::io::join(input, sink()));
+    sender
+}
+
+/// Runs the socket until it has to wait.
+fn run_until_idle(socket: &mut ClientSocket) {
+    assert!(unconstrained(poll_fn(|context| socket.poll(context))).now_or_never().is_none());
+}
+
+/// hyper reads nothing, as when it cannot write the response to a ping.
+#[tokio::test]
+async fn window_update_behind_an_upload_unblocks_hyper_within_the_budget() {
+    let node = TestNode::new(Config::default());
+    let budget = &node.router.request_bytes;
+    let (mut socket, _client, mut hyper) = connect(node.services.kv.clone(), 64 << 10).await;
+    let mut client = in_memory(&mut socket);
+    let data = hyper_data();
+    while socket.connection.held_bytes() <= HELD_MAX {
+        hyper.write_all(&data).now_or_never().unwrap().unwrap();
+        run_until_idle(&mut socket);
+    }
+    let mut upload = BytesMut::from(&data.repeat(32)[..]);
+    frames::put_number(&mut upload, kind::WINDOW_UPDATE, 0, 1 << 30);
+    client.write_all(&upload).await.unwrap();
+
+    assert!(budget.reserve(budget.max(), budget.max()));
+    run_until_idle(&mut socket);
+    assert!(socket.connection.to_hyper.len() <= WAITING_MAX + data.len(), "the input is not charged");
+    budget.release(budget.max());
+    run_until_idle(&mut socket);
+    assert_eq!(socket.connection.held_bytes(), 0);
+    assert!(budget.is_full(budget.max() - upload.len() / 2));
+
+    while hyper.read(&mut upload).now_or_never().is_some() {
+        run_until_idle(&mut socket);
+    }
+    assert!(socket.read_ahead.is_empty() && socket.connection.to_hyper_max == WAITING_MAX);
+}
+
+/// Otherwise a closing connection would count as idle, and stop serving while its GOAWAY is still in transit.
+#[tokio::test]
+async fn streamed_response_counts_as_an_open_request_until_its_end() {
+    let node = TestNode::new(Config::default());
+    let (mut socket, _client, _hyper) = connect(node.services.kv.clone(), 64 << 10).await;
+    let mut client = in_memory(&mut socket);
+    let call = cancelled(1, false);
+    let (start, reset) = call.split_at(call.len() - frames::HEADER_BYTES - 4);
+    client.write_all(start).await.unwrap();
+    run_until_idle(&mut socket);
+    assert!(socket.incoming.remove(&1).is_some());
+    socket.respond(1, Ok(Response::Etcd(UnaryBody::Streamed(Body::from(vec![0_u8; 100_000])))));
+    run_until_idle(&mut socket);
+    assert!(socket.connection.is_waiting(1) && socket.open.is_some());
+    client.write_all(reset).await.unwrap();
+    run_until_idle(&mut socket);
+    assert!(socket.open.is_none());
 }
 
 /// The client keeps reading pings, so the socket itself always makes progress.

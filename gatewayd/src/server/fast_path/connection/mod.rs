@@ -77,6 +77,8 @@ pub struct Connection {
     pub from_client: BytesMut,
     /// Bytes to forward to hyper.
     pub to_hyper: BytesMut,
+    /// Client input pauses when `to_hyper` is longer than this.
+    pub to_hyper_max: usize,
     /// Unprocessed bytes from hyper.
     pub from_hyper: BytesMut,
     /// Bytes to write to the client.
@@ -96,6 +98,8 @@ pub struct Connection {
     last_intercepted: u32,
     /// The highest stream ID that is still accepted, according to hyper's GOAWAY.
     last_allowed: u32,
+    /// Whether new streams are accepted, which ends when hyper closes the connection.
+    is_accepting: bool,
     /// The remaining send window of the connection, in bytes.
     window: i64,
     /// The initial send window of a new stream, in bytes.
@@ -150,6 +154,7 @@ impl Default for Connection {
             first_window: None,
             from_client: BytesMut::new(),
             to_hyper: BytesMut::new(),
+            to_hyper_max: WAITING_MAX,
             from_hyper: BytesMut::new(),
             out: BytesMut::new(),
             is_passthrough: false,
@@ -160,6 +165,7 @@ impl Default for Connection {
             last: 0,
             last_intercepted: 0,
             last_allowed: u32::MAX,
+            is_accepting: true,
             window: WINDOW,
             stream_window: WINDOW,
             unreported: 0,
@@ -201,7 +207,7 @@ impl Connection {
                 continue;
             }
             let end = HEADER_BYTES + header.len;
-            if self.from_client.len() < end || self.to_hyper.len() > WAITING_MAX {
+            if self.from_client.len() < end || self.to_hyper.len() > self.to_hyper_max {
                 return Ok(None);
             }
             let frame = self.from_client.split_to(end);
@@ -225,6 +231,10 @@ impl Connection {
             kind::HEADERS => {
                 let is_new = stream > self.last;
                 self.last = self.last.max(stream);
+                if is_new && !self.is_accepting {
+                    frames::put_number(&mut self.out, kind::RST_STREAM, stream, code::REFUSED_STREAM);
+                    return Ok(None);
+                }
                 let plain = flag::END_HEADERS | flag::PADDED | flag::END_STREAM;
                 let block = frames::block(header, &frame[HEADER_BYTES..]);
                 if is_new && stream % 2 == 1 && header.flags & plain == flag::END_HEADERS {
@@ -649,9 +659,9 @@ impl Connection {
         (!self.held.is_empty()).then_some(self.held_since)
     }
 
-    /// Stops accepting new calls, regardless of the last stream ID in any GOAWAY.
+    /// Refuses all new streams, regardless of the last stream ID in any GOAWAY, so that the client retries them.
     pub fn stop_accepting(&mut self) {
-        self.last_allowed = self.last_allowed.min(self.last_intercepted);
+        self.is_accepting = false;
     }
 
     /// Returns whether any fast-path call is open.

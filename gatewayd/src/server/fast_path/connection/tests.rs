@@ -233,6 +233,22 @@ fn once_2_a_goaway_covers_intercepted_calls() {
     assert!(has_end(&sent(&mut connection), 5));
 }
 
+/// The client may not have seen the GOAWAY yet, and would otherwise wait for a response.
+#[test]
+fn new_streams_are_refused_after_hyper_has_closed() {
+    let mut connection = Connection::default();
+    events(&mut connection, &start_call(1));
+    connection.stop_accepting();
+    for (stream, call) in [(3, start_call(3)), (5, hyper_call(5))] {
+        let body = frame(kind::DATA, flag::END_STREAM, stream, &[0; 5]);
+        assert_eq!(events(&mut connection, &[call, body].concat()), []);
+        assert_eq!(connection.out.split(), number(kind::RST_STREAM, stream, code::REFUSED_STREAM));
+    }
+    assert_eq!(forwarded(&mut connection), b""[..]);
+    respond(&mut connection, 1, 1);
+    assert!(has_end(&sent(&mut connection), 1));
+}
+
 #[test]
 fn header_table_size_zero_is_advertised() {
     let mut connection = Connection::default();

@@ -82,7 +82,7 @@ impl Router {
     }
 
     /// Makes a partition other than the first adopt a lease. Fails with NOT_FOUND if the lease is no longer live.
-    pub(super) async fn share_lease(&self, lease: u64, with: &PartitionRef, deadline: Instant) -> Result<(), ApiError> {
+    pub(crate) async fn share_lease(&self, lease: u64, with: &PartitionRef, deadline: Instant) -> Result<(), ApiError> {
         // An adoption is also rejected if it was delayed for too long, so only a second rejection is final.
         for _ in 0..2 {
             let share = LeaseStep::Share { lease, range: (with.range.start.clone(), with.range.end.clone()) };

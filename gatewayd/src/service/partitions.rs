@@ -1,6 +1,6 @@
 //! Partition administration (docs/partitions.md), shared by REST and gRPC: listing, splitting and moving.
 
-use crate::auth::{Caller, ReadConsistency, Requirement};
+use crate::auth::{Caller, Keys, ReadConsistency, Requirement};
 use crate::router::{Router, restoring};
 use crate::service::cluster::ClusterAdmin;
 use crate::service::kv::remaining_ms;
@@ -96,7 +96,7 @@ pub(super) async fn change(
 
 /// Rejects a split that the partition would reject, before the coordinator assigns an id that can never be reused. If
 /// the check does not complete by `deadline`, the decision is left to the partition.
-async fn check_split(router: &Router, at: &Bytes, deadline: Instant) -> Result<(), ApiError> {
+async fn check_split(router: &Router, caller: &Caller, at: &Bytes, deadline: Instant) -> Result<(), ApiError> {
     let parent = router.partition_of(at);
     let is_supported = router.view().is_some_and(|view| view.bft.is_none() && view.level >= SCALE_LEVEL);
     let mut next =
@@ -109,7 +109,15 @@ async fn check_split(router: &Router, at: &Bytes, deadline: Instant) -> Result<(
         let query = LocalQueryKind::ExpiryAcross { at: at.clone(), cursor };
         match router.query_partition(&parent, query, ReadConsistency::Linearizable, deadline).await {
             Ok(LocalQueryResponse::ExpiryAcross(Some((key, target)), _)) => {
-                let (key, target) = (display_key(&key), display_key(&target));
+                // An operator may lack permission to read these keys.
+                let operator = Requirement::Privilege(Power::Operator);
+                let grant = router.allow(caller, "operator", operator, ReadConsistency::Linearizable, deadline).await;
+                let (key, target) =
+                    if grant.is_ok_and(|grant| grant.can_read(Keys::One(&key)) && grant.can_read(Keys::One(&target))) {
+                        (display_key(&key), display_key(&target))
+                    } else {
+                        ("a key".to_owned(), "another key".to_owned())
+                    };
                 return rejection(
                     format!("when {key} expires, it writes to {target} across the boundary (on_expiry, put_back)"),
                     "Choose a split key that keeps both keys on the same side, or wait until that key has expired.",
@@ -137,7 +145,8 @@ pub(crate) async fn split(
             .with_remedy("The split key does not have to exist, so you can use a prefix of a longer key."));
     }
     let deadline = cluster.router.deadline(request.timeout_ms)?;
-    check_split(&cluster.router, &at, deadline - deadline.saturating_duration_since(Instant::now()) / 2).await?;
+    let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+    check_split(&cluster.router, caller, &at, halfway).await?;
     change(cluster, caller, PartitionAction::Split { at: at.clone() }, remaining_ms(deadline), |it| it.start == at)
         .await
 }
@@ -177,4 +186,31 @@ pub(crate) async fn move_partition(
                     || (unpin && !it.replicas_pinned && !it.leader_pinned))
     };
     change(cluster, caller, action, timeout_ms, is_visible).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::auth::{Client, Transport};
+    use crate::daemons::tests::later;
+    use crate::router::tests::{TestNode, split_view};
+    use mareedb_ipc::wire::gateway::FromConsensus;
+    use std::sync::Arc;
+
+    #[tokio::test]
+    async fn a_rejected_split_names_keys_only_to_a_caller_who_may_read_them() {
+        // SEC-14: the admin socket has all privileges, and no access to keys.
+        for (transport, may_read) in [(Transport::Internal, true), (Transport::Socket, false)] {
+            let mut node = TestNode::new(Default::default());
+            node.consensus_sends(&FromConsensus::View(Box::new(split_view())));
+            let (router, at) = (node.router.clone(), Bytes::from("a/5"));
+            let caller = Caller::new(Arc::new(Client::local(transport)), None);
+            let check = node.serve_queries(check_split(&router, &caller, &at, later()), |_, _| {
+                Ok(LocalQueryResponse::ExpiryAcross(Some(("a/1".into(), "a/9".into())), None))
+            });
+            let error = check.await.unwrap_err();
+            assert_eq!(error.code, ErrorCode::PreconditionFailed);
+            assert_eq!(["a/1", "a/9"].map(|key| error.message.contains(key)), [may_read; 2], "{error}");
+        }
+    }
 }

@@ -6,7 +6,7 @@ use crate::cluster::healing::await_success;
 use crate::support::{TIMEOUT, TestCluster, healthy, poll_until, test_cluster, test_cluster_at};
 use mareedb_api::v1::{self, PartitionStatus};
 use mareedb_client::backup::Writer;
-use mareedb_client::prefix;
+use mareedb_client::{prefix, time};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::net::Network;
 use mareedb_testbed::tls::Protection;
@@ -82,16 +82,19 @@ async fn check_other_partitions(node: &Node) {
 
     // The key is newer than anything in partition 2, and is on the list's second page.
     let revision = client.put("u", "1").await.unwrap();
-    let error = stale_read(node, "n", revision).await.unwrap_err();
-    assert!(error.contains("NO_QUORUM") && error.contains("needs the leader of partition 2"), "{error}");
+    poll_until(async || {
+        let error = stale_read(node, "n", revision).await.unwrap_err();
+        (error.contains("NO_QUORUM") && error.contains("needs the leader of partition 2")).then_some(()).ok_or(error)
+    })
+    .await;
     let watch = v1::WatchRequest { ranges: vec![prefix("n")], from_revision: revision, ..Default::default() };
     drop(client.watch_by(watch).await.unwrap());
     poll_until(async || {
         let consistency = v1::Consistency::Stale.into();
-        let mut request = v1::RangeRequest { start: "m".into(), consistency, limit: 1, ..Default::default() };
+        let mut request = v1::RangeRequest { start: "o".into(), consistency, limit: 1, ..Default::default() };
         let pages = [client.next_page(&mut request).await.unwrap(), client.next_page(&mut request).await.unwrap()];
         let keys = pages.map(|page| page.items[0].key.clone());
-        (keys == ["n", "u"]).then_some(()).ok_or(format!("{keys:?}"))
+        (keys == ["o", "u"]).then_some(()).ok_or(format!("{keys:?}"))
     })
     .await;
 
@@ -117,12 +120,12 @@ async fn check_shared_lease(node: &Node, lease: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_that_loses_three_of_five_nodes_is_recovered_group_by_group() {
     let testbed = test_cluster(5, "[audit]\nprefixes = [\"billing/\"]").protected_by(Protection::Users);
+    let before_restore = time::show(mareedb_ipc::world::wall_ms());
     let mut testbed = restored_layout(testbed).await;
     let nodes = &mut testbed.cluster.nodes;
     let client = client_at(&nodes[2]);
     let shared = grant(&nodes[0], "10m");
     assert_eq!([put_with(&nodes[0], "b", &shared).await, put_with(&nodes[0], "o", &shared).await], [200; 2]);
-    client.delete("o").await.unwrap();
     for key in ["a", "n", "z"] {
         client.put(key, "kept").await.unwrap();
     }
@@ -139,7 +142,9 @@ async fn a_cluster_that_loses_three_of_five_nodes_is_recovered_group_by_group() 
     for node in &nodes[..3] {
         await_partitions(node, "three new replicas", is_healed).await;
     }
-    poll_until(async || client.get("b").await.unwrap().map_or(Ok(()), |_| Err("the lease has not ended".into()))).await;
+    for key in ["b", "o"] {
+        poll_until(async || client.get(key).await.unwrap().map_or(Ok(()), |_| Err(format!("{key} remains")))).await;
+    }
 
     let revision = client_at(&nodes[1]).put("z", "later").await.unwrap();
     await_output(&nodes[2], &["get", "z", "--stale"], "later").await;
@@ -155,8 +160,8 @@ async fn a_cluster_that_loses_three_of_five_nodes_is_recovered_group_by_group() 
     await_output(&nodes[2], &["cluster", "status"], "2/2 online").await;
     await_output(best, &["auth", "log"], "recover the meta group without node1, node4, node5").await;
 
-    // A time is resolved without the first partition. It precedes the restore, whose revisions are a minute ahead.
-    let (_, text) = cli(&nodes[2], &["get", "z", "--at", "1s"]);
+    // A time is resolved without the first partition. No history precedes the restore.
+    let (_, text) = cli(&nodes[2], &["get", "z", "--at", &before_restore]);
     assert!(text.contains("compacted"), "{text}");
     // A recovery is rejected until the last report of the former leader has expired.
     await_output(&nodes[2], &["partition", "recover", "1"], "partition recover 1 --lost removed").await;

@@ -3,21 +3,27 @@
 //!
 //! Normally, the node that ends a lease tells its adopters ([`super::endings`]). The periodic check in this module
 //! covers an end that waits for another adopter, leases that a split has copied, and clusters below format level 5.
+//! It also makes a recovered partition adopt its leases again.
 
 use super::expiry::{expire_due, expiring};
 use super::{LeaseService, PROPOSAL_TIMEOUT};
 use crate::auth::ReadConsistency;
 use crate::router::{PartitionRef, unexpected_response};
 use bytes::Bytes;
+use futures::future::join_all;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::stable::command::{Op, OpResult};
-use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
+use mareedb_ipc::wire::stable::local_query::{LeaseStatus, LocalQueryKind, LocalQueryResponse};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// The number of leases compared per batch.
 const PAGE: u32 = 4_096;
+/// The TTL that a recovered partition reports for a lease that it must adopt again (docs/formats/state.md).
+const RECOVERED_TTL_MS: u64 = u64::MAX;
+/// Maximum number of such adoptions in flight.
+const ADOPTIONS_MAX: usize = 256;
 
 /// The state of the first partition's leases, as seen during one pass over the partitions.
 #[derive(Default)]
@@ -38,9 +44,9 @@ impl LeaseService {
         (from, limit): (u64, u32),
         consistency: ReadConsistency,
         deadline: Instant,
-    ) -> Result<Vec<u64>, ApiError> {
+    ) -> Result<Vec<LeaseStatus>, ApiError> {
         match self.router.query_partition(part, LocalQueryKind::Leases { from, limit }, consistency, deadline).await? {
-            LocalQueryResponse::Leases(leases) => Ok(leases.iter().map(|lease| lease.id).collect()),
+            LocalQueryResponse::Leases(leases) => Ok(leases),
             _ => Err(unexpected_response()),
         }
     }
@@ -49,7 +55,8 @@ impl LeaseService {
     /// misses, for example in a partition without a majority, are expired by their partition's leader.
     pub(super) async fn revoke_adopted(&self, lease: u64, by: &str, deadline: Instant) -> Result<(), ApiError> {
         let revoke = |part: PartitionRef| async move {
-            if self.leases_in(&part, (lease, 1), ReadConsistency::Linearizable, deadline).await? == [lease] {
+            let found = self.leases_in(&part, (lease, 1), ReadConsistency::Linearizable, deadline).await?;
+            if found.iter().any(|it| it.id == lease) {
                 let revoked = self.router.write_in_for(by, &part, "revoke", Op::Revoke { lease }, deadline).await;
                 match revoked.map(|mut result| result.results.pop()) {
                     Ok(Some(OpResult::Expire { more: true })) => expire_due(&self.router, &part).await,
@@ -93,13 +100,27 @@ impl LeaseService {
         Ok((all, false))
     }
 
+    /// LEASE-10: the first partition may have dropped a recovered one from the adopters of leases that have keys there.
+    async fn adopt_again(&self, part: &PartitionRef, leases: &[u64]) -> Result<(), ApiError> {
+        for leases in leases.chunks(ADOPTIONS_MAX) {
+            let deadline = Instant::now() + PROPOSAL_TIMEOUT;
+            let results = join_all(leases.iter().map(|id| self.router.share_lease(*id, part, deadline))).await;
+            // NOT_FOUND means that the lease is ending, so a later pass expires it.
+            if let Some(error) = results.into_iter().filter_map(Result::err).find(|it| it.code != ErrorCode::NotFound) {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
     /// Expires a partition's adopted leases that the first partition no longer has. This is safe because a lease is
     /// adopted only after its grant and never reappears.
     async fn expire_adopted(&self, part: &PartitionRef, pass: &mut Pass) -> Result<(), ApiError> {
         let mut from = 0;
         loop {
             let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-            let mut leases = self.leases_in(part, (from, PAGE), ReadConsistency::Local, deadline).await?;
+            let page = self.leases_in(part, (from, PAGE), ReadConsistency::Local, deadline).await?;
+            let mut leases = Vec::from_iter(page.iter().map(|lease| lease.id));
             let Some(first) = leases.first() else {
                 return Ok(());
             };
@@ -116,6 +137,9 @@ impl LeaseService {
                 self.router.write_in(part, "expire", Op::ExpireLeases { leases }, deadline).await?;
                 expire_due(&self.router, part).await;
             }
+            let recovered = page.iter().filter(|lease| lease.ttl_ms == RECOVERED_TTL_MS).map(|lease| lease.id);
+            let recovered = Vec::from_iter(recovered.filter(|id| pass.live.binary_search(id).is_ok()));
+            self.adopt_again(part, &recovered).await?;
             from = last + 1;
         }
     }
@@ -148,7 +172,36 @@ mod tests {
     use crate::router::tests::{TestNode, split_view, status_at};
     use mareedb_config::Config;
     use mareedb_ipc::wire::gateway::FromConsensus;
-    use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId};
+    use mareedb_ipc::wire::stable::shared_lease::LeaseStep;
+    use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId, Revision};
+
+    #[tokio::test]
+    async fn lease_10_a_recovered_partition_adopts_its_live_leases_again() {
+        let mut node = TestNode::new(Config::default());
+        node.consensus_sends(&FromConsensus::View(Box::new(split_view())));
+        let (services, part) = (node.services.clone(), node.router.partition_of(b"n"));
+        let (mut pass, mut steps) = (Pass::default(), Vec::new());
+        let check = node.serve(
+            services.leases.expire_adopted(&part, &mut pass),
+            |_, query| {
+                let LocalQueryKind::Leases { from, .. } = query.kind else { panic!("{query:?}") };
+                let leases = match query.group {
+                    FIRST_DATA_GROUP => vec![(1, 5_000), (3, 5_000)],
+                    _ => vec![(1, 0), (2, RECOVERED_TTL_MS), (3, RECOVERED_TTL_MS)],
+                };
+                let status = |(id, ttl_ms)| LeaseStatus { id, ttl_ms, unix_ms: 0, by: String::new() };
+                Ok(LocalQueryResponse::Leases(leases.into_iter().map(status).filter(|it| it.id >= from).collect()))
+            },
+            |group, op| {
+                let Op::SharedLease(step) = op else { panic!("{op:?}") };
+                steps.push((group.0, *step));
+                Ok(OpResult::Done)
+            },
+        );
+        check.await.unwrap();
+        let share = LeaseStep::Share { lease: 3, range: ("m".into(), Bytes::new()) };
+        assert_eq!(steps, [(1, share), (2, LeaseStep::Adopt { lease: 3, shared_at: Revision(1) })]);
+    }
 
     /// LEASE-6
     #[tokio::test]

@@ -58,6 +58,9 @@ pub(super) const ADOPTED: Lease = Lease {
     sharing: None,
 };
 
+/// The TTL that marks a lease which a recovered partition must adopt again. Its leader looks for this value.
+pub(super) const RECOVERED_TTL_MS: u64 = u64::MAX;
+
 /// Advances the expiry clock by the elapsed time in an entry's stamp. The clock stops between two leaders (ADR 20), and
 /// during a restore or a split.
 pub(super) fn advance_clock(state: &mut StateRecord, elapsed_ms: u32) {
@@ -125,8 +128,8 @@ pub(super) fn live_lease(batch: &Batch, id: u64) -> Result<Option<Lease>, StoreE
     Ok(lease.filter(Lease::is_live))
 }
 
-/// Returns whether new keys may attach to a lease. A partition that has inherited it in a split must adopt it first,
-/// because the first partition would not know to close it there (LEASE-8).
+/// Returns whether new keys may attach to a lease. A partition that has inherited it in a split or a recovery must
+/// adopt it first, because the first partition would not know to close it there (LEASE-8).
 fn accepts_keys(batch: &Batch, id: u64) -> Result<bool, StoreError> {
     let must_adopt = batch.state.uses_tickets() && !batch.state.partition.owns_leases();
     Ok(live_lease(batch, id)?.is_some_and(|lease| !must_adopt || lease.ttl_ms == ADOPTED.ttl_ms))
@@ -222,7 +225,14 @@ pub(super) fn expire_adopted(batch: &mut Batch, leases: &[u64]) -> Result<OpResu
     for id in leases {
         if let Some(mut lease) = batch.read::<Lease>(&keys::lease(*id))?.filter(|lease| lease.has_expired.is_none()) {
             unschedule_check(batch, *id, &lease);
-            lease.sharing = lease.closed_at().map(Sharing::Ended);
+            lease.sharing = match (&lease.sharing, lease.ttl_ms) {
+                // LEASE-9: only a recovery lets an adopted lease end without being closed here. It was live at `at`.
+                (Some(Sharing::Live(at, _)), 0 | RECOVERED_TTL_MS) => {
+                    expiry_targets::track(batch, *id)?;
+                    Some(Sharing::Ended(*at))
+                }
+                _ => lease.closed_at().map(Sharing::Ended),
+            };
             (lease.has_expired, lease.check_ms) = (Some(true), batch.state.extension.clock_ms);
             add_due(batch, lease.check_ms, Due::Lease(*id));
             batch.put(keys::lease(*id), &lease)?;

@@ -223,13 +223,21 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
         }
         Command::EndSplit { child } => {
             split::end(&mut batch.state, child);
+            if batch.state.partition.was_recovered_in_split {
+                shared_leases::on_recovery(batch)?;
+            }
             encode(&Outcome::Ticked).into()
         }
         Command::Sweep => {
             split::sweep(batch, context.range)?;
             encode(&Outcome::Ticked).into()
         }
-        Command::Advance { .. } => encode(&Outcome::Ticked).into(),
+        Command::Advance { to } => {
+            if to == Revision(0) {
+                shared_leases::on_recovery(batch)?;
+            }
+            encode(&Outcome::Ticked).into()
+        }
         Command::OpenSession { session, node } => {
             dedup::expire_sessions(batch, context);
             dedup::open_session(batch, session, node, context);

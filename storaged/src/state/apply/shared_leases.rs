@@ -5,23 +5,26 @@
 //! lease when they are all gone (LEASE-11).
 
 use super::batch::Batch;
-use super::expiry::{self, add_due, live_lease, unschedule_check};
+use super::expiry::{self, RECOVERED_TTL_MS, add_due, live_lease, unschedule_check};
 use super::expiry_targets;
 use super::txn::Abort;
 use crate::state::error::StoreError;
 use crate::state::keys::{self, Due};
-use crate::state::records::{Adopters, Lease, NEVER, Sharing};
+use crate::state::records::{self, Adopters, Lease, NEVER, Sharing};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{OpResult, Outcome};
 use mareedb_ipc::wire::stable::partition::BOUNDARY_BYTES_MAX;
 use mareedb_ipc::wire::stable::shared_lease::{ADOPTION_MS, Ending, LeaseStep};
+use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_planted::planted;
 use std::ops::Bound;
 
 /// The time of the `x` pair of a lease that waits for its adopters. The pair never becomes due, and serves as an index.
 pub(in crate::state) const ENDING_MS: u64 = NEVER - 1;
+/// Replaces the revision of a lease's last `Share` when the first partition is recovered. Its adopters are unknown too.
+const SHARE_LOST: Revision = Revision(u64::MAX);
 
 fn is_long_ago(at: Revision, now: Revision) -> bool {
     now.unix_ms() > at.unix_ms() + ADOPTION_MS
@@ -99,13 +102,49 @@ fn narrow(
     first_end: &Bytes,
 ) -> Result<(), StoreError> {
     let Some(lease) = live_lease(batch, id)? else { return Ok(()) };
+    let mut adopters = recorded_adopters(&lease, first_end);
+    if lease.shared_at() == SHARE_LOST {
+        // Any lost `Share` precedes this entry, so a later release can be compared with its revision.
+        let sharing = Some(Sharing::Live(batch.state.clock, adopters));
+        return batch.put(keys::lease(id), &Lease { sharing, ..lease });
+    }
     // LEASE-10: no `Share` so far can permit an adoption after the release, and a later one adds the range again.
     let is_final = is_long_ago(lease.shared_at(), released_at);
     planted!(AdopterDroppedEarly => let is_final = true);
     if is_final {
-        let mut adopters = recorded_adopters(&lease, first_end);
         adopters.remove(range);
         batch.put(keys::lease(id), &Lease { sharing: Some(Sharing::Live(lease.shared_at(), adopters)), ..lease })?;
+    }
+    Ok(())
+}
+
+/// Updates the live leases of a recovered partition, because others may have acted on the entries that it has lost
+/// (LEASE-10). The first partition may lack a `Share`, and any other a `Release` or `Close`.
+pub(super) fn on_recovery(batch: &mut Batch) -> Result<(), StoreError> {
+    if batch.state.level < TICKET_LEVEL {
+        return Ok(());
+    }
+    // PART-2: the end of the split calls this again.
+    batch.state.partition.was_recovered_in_split = batch.state.partition.is_frozen();
+    if batch.state.partition.is_frozen() {
+        return Ok(());
+    }
+    for (key, raw) in batch.range(b"l".to_vec(), after_prefix(b"l"), usize::MAX)? {
+        let lease: Lease = records::read(&raw)?;
+        // After a second recovery, only the revision of the first is certain to precede the lease's end.
+        if !lease.is_live() || lease.ttl_ms == RECOVERED_TTL_MS {
+            continue;
+        }
+        let id = keys::parse_lease(&key).ok_or_else(|| StoreError::Damaged("invalid lease key".into()))?;
+        let (attached, live_at) = (keys::leased(id, b""), |at| Some(Sharing::Live(at, Adopters::default())));
+        if batch.state.partition.owns_leases() {
+            batch.put(key, &Lease { sharing: live_at(SHARE_LOST), ..lease })?;
+        } else if first_pair(batch, attached.clone(), after_prefix(&attached))?.is_none() {
+            expiry::erase_lease(batch, &key, &raw)?;
+        } else {
+            let sharing = live_at(batch.state.clock);
+            batch.put(key, &Lease { ttl_ms: RECOVERED_TTL_MS, sharing, ..lease })?;
+        }
     }
     Ok(())
 }
@@ -133,7 +172,9 @@ pub(super) fn on_key_moved(batch: &mut Batch, id: u64, key: &[u8]) -> Result<(),
 /// Returns the adopters that the first partition has recorded, or else all keys from its end on.
 fn recorded_adopters(lease: &Lease, first_end: &Bytes) -> Adopters {
     match &lease.sharing {
-        Some(Sharing::Live(_, adopters) | Sharing::Ending(_, adopters, _) | Sharing::Removing(_, adopters, _)) => {
+        Some(Sharing::Live(at, adopters) | Sharing::Ending(at, adopters, _) | Sharing::Removing(at, adopters, _))
+            if *at != SHARE_LOST =>
+        {
             adopters.clone()
         }
         _ => Adopters(vec![(first_end.clone(), Bytes::new())]),

@@ -191,6 +191,10 @@ pub(super) struct Partitioning {
     pub(super) since: Revision,
     /// Whether the group has records of an abandoned restore, which the next restore has to remove first.
     pub(super) has_abandoned_restore: bool,
+    /// Whether the group was recovered during the current split, and must update its leases after it. It is encoded
+    /// only if set, from format level 5 on.
+    #[serde(skip)]
+    pub(super) was_recovered_in_split: bool,
 }
 
 /// The state record fields of the etcd API's group, whose revisions count changes instead of following the time.
@@ -388,6 +392,7 @@ impl StateRecord {
         if self.level >= PARTITION_LEVEL {
             out[0] = VERSION_PARTITIONED;
             encode_into(&self.partition, &mut out);
+            out.extend(self.partition.was_recovered_in_split.then_some(1_u8));
         }
         let record = with_checksum(out);
         let Some(etcd) = &self.etcd else { return record };
@@ -424,10 +429,17 @@ impl StateRecord {
                 StateRecord { level, chain: Some(chain), ..state }
             }
             VERSION_EXTENDED | VERSION_PARTITIONED => {
-                let ((state, level, chain, is_bft, keys_by_node, extension), rest): ((StateRecord, _, _, _, _, _), _) =
-                    decode_first(body).map_err(|error| StoreError::Damaged(error.to_string()))?;
+                let ((state, level, chain, is_bft, keys_by_node, extension), rest): (
+                    (StateRecord, u32, _, _, _, _),
+                    _,
+                ) = decode_first(body).map_err(|error| StoreError::Damaged(error.to_string()))?;
                 let partition = match head[0] {
-                    VERSION_PARTITIONED => read(rest)?,
+                    VERSION_PARTITIONED => match decode_first::<Partitioning>(rest) {
+                        Ok((partition, [1])) if level >= TICKET_LEVEL => {
+                            Partitioning { was_recovered_in_split: true, ..partition }
+                        }
+                        _ => read(rest)?,
+                    },
                     _ => read::<()>(rest).map(|()| Partitioning::default())?,
                 };
                 StateRecord { level, chain: Some(chain), is_bft, keys_by_node, extension, partition, ..state }

@@ -176,6 +176,7 @@ fn state_record_encoding_is_stable() {
         has_on_expiry: true,
         since: Revision(7),
         has_abandoned_restore: true,
+        was_recovered_in_split: false,
     };
     const LEVEL_AT: usize = 31;
     (bytes[0], bytes[LEVEL_AT]) = (9, 4);

@@ -18,6 +18,7 @@ use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revis
 use std::ops::Bound;
 
 const THIRD: GroupId = GroupId(CHILD.0 + 1);
+const RECOVERY: Command = Command::Advance { to: Revision(0) };
 
 /// One node's replicas, whose leaders take a new ticket for every write.
 struct Node {
@@ -208,7 +209,7 @@ fn part_6_a_write_needs_a_ticket_of_its_term_that_has_room_for_its_revision() {
         node.term = term;
         node.apply(CHILD, None, &Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules: Rules::default() });
     }
-    node.apply(CHILD, None, &Command::Advance { to: Revision(0) });
+    node.apply(CHILD, None, &RECOVERY);
     let page = node.read(CHILD, Query::Elections);
     assert_eq!(page.revision, done.revision);
     assert_eq!(Vec::from_iter(page.elections.iter().map(|(_, election)| election.term)), [5, 4, 3]);
@@ -386,6 +387,64 @@ fn lease_10_a_range_stays_an_adopter_while_it_has_a_key_or_may_get_one() {
         assert_eq!(node.adopters(lease), [("m".into(), Bytes::new())], "LEASE-10");
     }
     node.assert_consistent();
+}
+
+#[test]
+fn lease_10_a_recovered_adopter_must_adopt_its_leases_again() {
+    let mut node = Node::at_level(LEVEL);
+    node.split();
+    let leases = [(); 3].map(|()| node.grant_shared(600_000));
+    let [_unused, live, ended] = leases;
+    assert!(node.attach("w", live, None));
+    assert!(node.attach("x", ended, Some("primary")) && node.attach("y", ended, Some("status")));
+    node.write(CHILD, put("status", "up"));
+    // Only the lost replicas have deleted these keys and released the leases.
+    node.expire_after(PARENT, 11_000);
+    let (range, released_at) = (("m".into(), Bytes::new()), node.last_ticket);
+    node.step(PARENT, LeaseStep::Narrow { leases: leases.into(), range, released_at }).unwrap();
+    node.apply(CHILD, None, &RECOVERY);
+    assert_eq!(leases.map(|lease| node.attach("z", lease, None)), [false; 3], "LEASE-10");
+    let listed = node.query(CHILD, LocalQueryKind::Leases { from: 0, limit: 3 });
+    let LocalQueryResponse::Leases(listed) = listed else { panic!("{listed:?}") };
+    assert_eq!(Vec::from_iter(listed.iter().map(|it| (it.id, it.ttl_ms))), [(live, u64::MAX), (ended, u64::MAX)]);
+    let adopt = node.share(live);
+    node.step(CHILD, adopt).unwrap();
+    assert!(node.attach("z", live, None));
+
+    assert_eq!(node.write(PARENT, Op::Revoke { lease: ended }).unwrap().1, OpResult::Expire { more: false });
+    node.write(CHILD, put("primary", "successor"));
+    node.apply(CHILD, None, &RECOVERY);
+    node.write(CHILD, Op::ExpireLeases { leases: vec![ended] });
+    node.write(CHILD, Op::ExpireDue);
+    let values = ["primary", "status", "x"].map(|key| node.get(key));
+    assert_eq!(values, [Some("successor".into()), Some("expired".into()), None], "LEASE-9");
+    assert_eq!(node.pairs(CHILD, b"w"), 0);
+    node.assert_consistent();
+}
+
+#[test]
+fn lease_10_a_recovered_first_partition_assumes_that_all_others_are_adopters() {
+    let mut node = Node::at_level(LEVEL);
+    node.split();
+    let lease = node.write(PARENT, Op::Grant { ttl_ms: 600_000 }).unwrap().0.0;
+    let (split, ticket) = (Split { at: "f".into(), child: THIRD, members: "m".into() }, node.ticket());
+    node.apply(PARENT, ticket, &Command::BeginSplit(Box::new(split)));
+    node.apply(PARENT, None, &RECOVERY);
+    assert_eq!(node.adopters(lease), [], "PART-2");
+    // A snapshot preserves the postponed change.
+    let mut other = Node::at_level(LEVEL);
+    copy(&node.store, &other.store, PARENT);
+    for node in [&mut node, &mut other] {
+        node.apply(PARENT, None, &Command::EndSplit { child: THIRD });
+        assert_eq!(node.adopters(lease), [("f".into(), Bytes::new())], "LEASE-10");
+    }
+    // The first release may precede the adoption that a lost `Share` permits.
+    for end in ["", "m"] {
+        node.expire_after(PARENT, 11_000);
+        let narrow = node.release(CHILD, lease).unwrap();
+        node.step(PARENT, narrow).unwrap();
+        assert_eq!(node.adopters(lease), [("f".into(), end.into())], "LEASE-10");
+    }
 }
 
 #[test]

@@ -284,15 +284,17 @@ async fn two_corrupt_replicas_wait_for_an_operator_while_the_third_serves() {
     }
 }
 
-/// PART-9: the first partition is quarantined on two nodes, and then on all three.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quarantined_partition_affects_only_its_own_keys() {
+fn is_quarantined(chain: &Value, index: usize) -> bool {
+    chain["nodes"][index]["quarantine"].is_object()
+}
+
+/// Returns a split cluster in which partition 1 is quarantined on the first two of three nodes.
+async fn cluster_with_a_quarantined_partition() -> TestCluster {
     let mut testbed = healthy(test_cluster(3, "")).await;
     run_ok(&testbed.cluster.nodes[0], &["partition", "split", "p"]);
     fill(&testbed).await;
     let nodes = &mut testbed.cluster.nodes;
     client_at(&nodes[0]).put("z", "v").await.unwrap();
-    let is_quarantined = |chain: &Value, index: usize| chain["nodes"][index]["quarantine"].is_object();
     nodes[..2].iter_mut().for_each(stop);
     for (index, node) in nodes[..2].iter_mut().enumerate() {
         // The first node's table cannot be opened.
@@ -302,6 +304,14 @@ async fn a_quarantined_partition_affects_only_its_own_keys() {
         nodes[index].start().unwrap();
         await_chain(&nodes[index], |chain| is_quarantined(chain, index)).await;
     }
+    testbed
+}
+
+/// PART-9: the first partition is quarantined on two nodes, and then on all three.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quarantined_partition_affects_only_its_own_keys() {
+    let mut testbed = cluster_with_a_quarantined_partition().await;
+    let nodes = &mut testbed.cluster.nodes;
     for node in &nodes[..2] {
         poll_until(async || {
             let response = node.client().get("/readyz").await.unwrap();
@@ -322,8 +332,12 @@ async fn a_quarantined_partition_affects_only_its_own_keys() {
     assert!(status.contains("except the following.\nUnavailable: partition 1 (keys before p)"), "{status}");
     let text = await_success(&nodes[1], &["backup", "--partial", &file("partial")]).await;
     assert!(text.contains("PARTIAL: it lacks keys before p"), "{text}");
+}
 
-    // The meta group can still drop a voter.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_meta_group_drops_a_voter_beside_a_quarantined_partition() {
+    let mut testbed = cluster_with_a_quarantined_partition().await;
+    let nodes = &mut testbed.cluster.nodes;
     nodes[0].kill9().unwrap();
     let remove = "/v1/cluster/nodes/node1?force=true";
     poll_until(async || {

@@ -177,7 +177,7 @@ impl LockService {
         let (service, caller, (sender, receiver)) = (self.clone(), caller.clone(), oneshot::channel());
         tokio::spawn(pauses::serve(self.router.pauses.connection(), async move {
             match request.lease {
-                0 => service.lock_with_ttl(&caller, request, sender).await,
+                0 => Box::pin(service.lock_with_ttl(&caller, request, sender)).await,
                 _ => drop(sender.send(service.lock_with_lease(&caller, &request).await)),
             }
         }));

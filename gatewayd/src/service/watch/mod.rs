@@ -206,7 +206,8 @@ async fn start_revisions(
         return Err(unknown_revision(from, service.router.highest_seen()));
     }
     if service.router.uses_tickets() {
-        let is_closed = service.router.close_for_watch(ranges, from, deadline).await?;
+        // Boxed, so that it does not enlarge the future of every watch.
+        let is_closed = Box::pin(service.router.close_for_watch(ranges, from, deadline)).await?;
         return Ok((from, if is_closed { from } else { newest }));
     }
     // WATCH-7: bring all partitions to `from`, or a later write could get an earlier revision.

@@ -256,7 +256,7 @@ mod tests {
             LocalQueryKind::Status => Ok(LocalQueryResponse::Status(status_at(9))),
             _ => Ok(LocalQueryResponse::Changes(page.clone())),
         });
-        let mut watch = opened.await.unwrap();
+        let mut watch = Box::pin(opened).await.unwrap();
         let next = async |watch: &mut Watch| watch.next().await.map(|it| (it.revision, it.stale)).unwrap();
         assert_eq!(next(&mut watch).await, (1, false));
         // The catch-up read gets no response.

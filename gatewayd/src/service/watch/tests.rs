@@ -184,7 +184,7 @@ async fn a_watch_resumes_on_a_node_that_has_missed_the_first_split() {
         (1, ..) => Ok(LocalQueryResponse::Status(status_at(5))),
         _ => Ok(LocalQueryResponse::Status(status_at(9))),
     });
-    assert_eq!(started.await.unwrap().0, Revision(9));
+    assert_eq!(Box::pin(started).await.unwrap().0, Revision(9));
 }
 
 #[tokio::test]
@@ -198,5 +198,5 @@ async fn mem_6_a_watch_proposes_nothing_while_the_only_partition_replays_its_log
     let started = node.serve_queries(start, |_, query| {
         Ok(LocalQueryResponse::Status(status_at(if query.min_index == 0 { 5 } else { 9 })))
     });
-    assert_eq!(started.await.unwrap().0, Revision(9));
+    assert_eq!(Box::pin(started).await.unwrap().0, Revision(9));
 }

@@ -3,7 +3,7 @@
 
 use crate::partitions::client_at;
 use crate::support::{TIMEOUT, TestCluster, healthy, is_degraded_by, stop_and_verify, test_cluster};
-use crate::support::{cli_at, code_and_text, kill_and_await_daemons, poll_until, run_ok, stop};
+use crate::support::{cli_at, code_and_text, kill_and_await_daemons, metric, poll_until, run_ok, stop};
 use http::Method;
 use mareedb_ipc::wire::stable::command::Rules;
 use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
@@ -23,6 +23,7 @@ const KEYS: usize = 3 * KEYS_PER_TXN;
 /// A flush can occur between any two entries, so each must be enough for a large table.
 const KEYS_PER_TXN: usize = 128;
 const VALUE_BYTES: usize = 4000;
+const LARGE_TABLE_BYTES: u64 = 500_000;
 
 fn value(key: usize) -> Vec<u8> {
     format!("{key:0VALUE_BYTES$}").into_bytes()
@@ -74,36 +75,81 @@ async fn filled_cluster() -> TestCluster {
     testbed
 }
 
-/// Corrupts the native keys on all three nodes, and waits until each replica is quarantined.
-pub async fn quarantine_all_nodes(testbed: &TestCluster) {
-    fill(testbed).await;
-    for node in &testbed.cluster.nodes {
-        corrupt_table(node, 300_000);
+fn is_quarantined(chain: &Value, index: usize) -> bool {
+    chain["nodes"][index]["quarantine"].is_object()
+}
+
+/// Corrupts the initial keys on the first two of three nodes, and waits until both replicas are quarantined.
+async fn quarantine_two_nodes(nodes: &mut [Node]) {
+    nodes[..2].iter_mut().for_each(stop);
+    // The first node's tables cannot even be opened. The largest file alone is not enough, because it may be the output
+    // of a compaction that the stop interrupted, which the next start removes.
+    for (node, before_end) in nodes.iter().zip([30, 300_000]) {
+        large_tables(node).iter().for_each(|(_, path)| flip_bit(path, before_end));
     }
-    for (index, node) in testbed.cluster.nodes.iter().enumerate() {
-        await_chain(node, |it| it["nodes"][index]["quarantine"].is_object()).await;
+    // Start the nodes in turn, so that neither is a rebuild source for the other before it has checked its own files.
+    for index in [1, 0] {
+        nodes[index].start().unwrap();
+        await_chain(&nodes[index], |chain| is_quarantined(chain, index)).await;
     }
 }
 
-fn largest_table(node: &Node) -> Option<PathBuf> {
-    let trees = std::fs::read_dir(node.data.join("state")).ok()?.flatten();
+/// Corrupts the native keys on all three nodes, and waits until every node knows of all three quarantines. The third
+/// node remains the leader of those keys, because no other node can take over.
+pub async fn quarantine_all_nodes(testbed: &mut TestCluster) {
+    fill(testbed).await;
+    // If all tables were corrupted at once, the first node to notice could be rebuilt from another node's block cache.
+    quarantine_two_nodes(&mut testbed.cluster.nodes).await;
+    let nodes = &testbed.cluster.nodes;
+    await_chain(&nodes[2], |chain| is_quarantined(chain, 0) && is_quarantined(chain, 1)).await;
+    let has_healthy_leader = |status: &Value| status["groups"][1]["leader"] == nodes[2].name;
+    testbed.cluster.await_status(TIMEOUT, has_healthy_leader).await.unwrap();
+    corrupt_running_node(&nodes[2]).await;
+    for node in nodes {
+        await_chain(node, |chain| (0..3).all(|index| is_quarantined(chain, index))).await;
+    }
+}
+
+/// Returns the sizes and paths of the table files that hold the initial keys.
+fn large_tables(node: &Node) -> Vec<(u64, PathBuf)> {
+    let trees = std::fs::read_dir(node.data.join("state")).into_iter().flatten().flatten();
     let trees = trees.filter(|tree| tree.file_name().to_string_lossy().starts_with("tree-"));
     let tables = trees.filter_map(|tree| std::fs::read_dir(tree.path().join("tables")).ok());
     let sized = tables.flatten().flatten().filter_map(|table| {
         let bytes = table.metadata().ok()?.len();
-        (bytes > 500_000).then(|| (bytes, table.path()))
+        (bytes > LARGE_TABLE_BYTES).then(|| (bytes, table.path()))
     });
-    sized.max().map(|(_, path)| path)
+    sized.collect()
 }
 
-/// Flips one bit of a node's largest table, `before_end` bytes before its end. Returns the table's path.
-fn corrupt_table(node: &Node, before_end: u64) -> String {
-    let path = largest_table(node).expect("a table file should exist");
-    let file = std::fs::File::options().read(true).write(true).open(&path);
+fn largest_table(node: &Node) -> Option<PathBuf> {
+    large_tables(node).into_iter().max().map(|(_, path)| path)
+}
+
+/// Flips one bit of a file, `before_end` bytes before its end.
+fn flip_bit(path: &Path, before_end: u64) {
+    let file = std::fs::File::options().read(true).write(true).open(path);
     let (file, mut byte) = (file.unwrap(), [0]);
     let offset = file.metadata().unwrap().len() - before_end;
     file.read_exact_at(&mut byte, offset).unwrap();
     file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
+}
+
+/// Corrupts the largest table of a running node, and returns the table's path.
+///
+/// A table that is still being written is not yet part of the store, so an edit to it does not count as a modification.
+/// This therefore waits until the reported size of the store includes all large tables.
+async fn corrupt_running_node(node: &Node) -> String {
+    let path = poll_until(async || {
+        let tables = large_tables(node);
+        let bytes: u64 = tables.iter().map(|(bytes, _)| bytes).sum();
+        let reported = metric(node, "mareedb_data_bytes").await;
+        // The reported size omits each table's trailer.
+        let largest = tables.iter().max().filter(|_| bytes < reported + LARGE_TABLE_BYTES / 2);
+        largest.map(|(_, path)| path.clone()).ok_or(format!("the store has {reported} bytes: {tables:?}"))
+    })
+    .await;
+    flip_bit(&path, 300_000);
     path.display().to_string()
 }
 
@@ -164,6 +210,18 @@ fn verify(node: &Node) -> (i32, String) {
     code_and_text(command.arg("--verify").arg("--config").arg(&node.config).output().unwrap())
 }
 
+/// Opens the state of a stopped node.
+fn open_store(node: &Node) -> Store {
+    let options = StoreOptions {
+        dir: node.data.join("state"),
+        cache_bytes: 1 << 20,
+        unflushed_bytes_max: 1 << 20,
+        proofs_bytes: 1 << 20,
+        initial_rules: Rules::default(),
+    };
+    Store::open(options).unwrap()
+}
+
 /// Lists all files under `dir` with their sizes and modification times.
 fn files(dir: &Path) -> BTreeMap<PathBuf, (u64, SystemTime)> {
     let mut found = BTreeMap::new();
@@ -187,6 +245,8 @@ async fn verify_locates_corrupt_truncated_and_missing_files_and_changes_nothing(
     assert_eq!(node.client().get(&read).await.unwrap().status, 200);
     assert_eq!(verify(node).0, 75);
     stop(node);
+    // Opening the store removes the output of a compaction that the stop interrupted.
+    drop(open_store(node));
     let table = largest_table(node).unwrap();
     // Leave a partial table, as a crash would. A normal start would remove it.
     std::fs::write(table.with_file_name("999"), "half a table").unwrap();
@@ -229,7 +289,7 @@ async fn a_corrupt_byte_on_the_leader_is_detected_reported_and_healed_under_load
     let testbed = filled_cluster().await;
     let index = testbed.cluster.leader().await.unwrap();
     let (node, load) = (&testbed.cluster.nodes[index], load(&testbed));
-    let file = corrupt_table(node, 300_000);
+    let file = corrupt_running_node(node).await;
     rejected_reads(node).await;
     let rebuilt = await_rebuilt(&testbed, index).await;
     let cause = rebuilt["cause_text"].as_str().unwrap();
@@ -238,7 +298,7 @@ async fn a_corrupt_byte_on_the_leader_is_detected_reported_and_healed_under_load
     assert!(old_files.join("current").is_file(), "{rebuilt}");
     assert_serves_all_keys(node).await;
     // After a second corruption, the node waits for an operator.
-    corrupt_table(node, 300_000);
+    corrupt_running_node(node).await;
     let healing = |chain: &Value| chain["nodes"][index]["quarantine"]["healing"].clone();
     await_chain(node, |chain| healing(chain) == "needs_operator").await;
     let other = &testbed.cluster.nodes[(index + 1) % 3];
@@ -252,14 +312,7 @@ async fn a_corrupt_byte_on_the_leader_is_detected_reported_and_healed_under_load
 async fn two_corrupt_replicas_wait_for_an_operator_while_the_third_serves() {
     let mut testbed = filled_cluster().await;
     let nodes = &mut testbed.cluster.nodes;
-    nodes[..2].iter_mut().for_each(stop);
-    // This corruption prevents the first node's table from being opened.
-    corrupt_table(&nodes[0], 30);
-    corrupt_table(&nodes[1], 300_000);
-    // Start the nodes in turn, so that neither is a rebuild source for the other before it has checked its own files.
-    nodes[1].start().unwrap();
-    await_chain(&nodes[1], |it| it["nodes"][1]["quarantine"].is_object()).await;
-    nodes[0].start().unwrap();
+    quarantine_two_nodes(nodes).await;
     let waits = |replica: &Value| replica["quarantine"]["healing"] == "needs_operator";
     let both_wait = |chain: &Value| waits(&chain["nodes"][0]) && waits(&chain["nodes"][1]);
     for node in &*nodes {
@@ -284,10 +337,6 @@ async fn two_corrupt_replicas_wait_for_an_operator_while_the_third_serves() {
     }
 }
 
-fn is_quarantined(chain: &Value, index: usize) -> bool {
-    chain["nodes"][index]["quarantine"].is_object()
-}
-
 /// Returns a split cluster in which partition 1 is quarantined on the first two of three nodes.
 async fn cluster_with_a_quarantined_partition() -> TestCluster {
     let mut testbed = healthy(test_cluster(3, "")).await;
@@ -295,15 +344,7 @@ async fn cluster_with_a_quarantined_partition() -> TestCluster {
     fill(&testbed).await;
     let nodes = &mut testbed.cluster.nodes;
     client_at(&nodes[0]).put("z", "v").await.unwrap();
-    nodes[..2].iter_mut().for_each(stop);
-    for (index, node) in nodes[..2].iter_mut().enumerate() {
-        // The first node's table cannot be opened.
-        corrupt_table(node, if index == 0 { 30 } else { 300_000 });
-    }
-    for index in [1, 0] {
-        nodes[index].start().unwrap();
-        await_chain(&nodes[index], |chain| is_quarantined(chain, index)).await;
-    }
+    quarantine_two_nodes(nodes).await;
     testbed
 }
 
@@ -325,7 +366,7 @@ async fn a_quarantined_partition_affects_only_its_own_keys() {
     let file = |name| dir.path().join(name).to_string_lossy().into_owned();
     assert!(await_success(&nodes[1], &["backup", &file("whole")]).await.contains(&format!(" {} keys", KEYS + 1)));
 
-    corrupt_table(&nodes[2], 300_000);
+    corrupt_running_node(&nodes[2]).await;
     await_chain(&nodes[1], |chain| is_quarantined(chain, 2)).await;
     let status = cli_at(&nodes[1], &["cluster", "status"]).1;
     assert!(status.contains("every replica of partition 1 is quarantined, so its keys are unavailable"), "{status}");
@@ -367,14 +408,7 @@ async fn a_forged_history_is_outvoted_at_its_first_leaf_and_healed() {
     let node = &mut testbed.cluster.nodes[victim];
     assert_eq!(node.client().get(&read).await.unwrap().status, 200);
     kill_and_await_daemons(node);
-    let store = Store::open(StoreOptions {
-        dir: node.data.join("state"),
-        cache_bytes: 1 << 20,
-        unflushed_bytes_max: 1 << 20,
-        proofs_bytes: 1 << 20,
-        initial_rules: Rules::default(),
-    });
-    let store = store.unwrap();
+    let store = open_store(node);
     let last = store.applied(FIRST_DATA_GROUP).unwrap().last_applied;
     let (index, term) = last.map(|last| (last.index + 1, last.term)).unwrap();
     let blank = LogEntry { position: LogPosition { term, index }, body: EntryBody::Blank };

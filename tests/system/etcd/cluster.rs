@@ -136,10 +136,10 @@ async fn query_without_keys(client: &EtcdClient) -> Result<pb::StatusResponse, t
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs in ./test --long"]
 async fn a_leader_serves_status_auth_and_lease_calls_while_another_group_is_quarantined() {
-    let testbed = etcd_cluster(3, "").await;
+    let mut testbed = etcd_cluster(3, "").await;
     put(&testbed.cluster.nodes[0], "k", "v").await;
     // A quarantined node keeps its leadership only if no other node can take over.
-    quarantine_all_nodes(&testbed).await;
+    quarantine_all_nodes(&mut testbed).await;
     for node in &testbed.cluster.nodes {
         let client = EtcdClient::new(node.etcd());
         poll_until(async || {

@@ -92,20 +92,19 @@ async fn a_leader_whose_clock_is_known_to_be_ahead_uses_its_peers_time() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quarantined_partition_does_not_keep_the_meta_group_on_a_clock_that_is_ahead() {
-    let testbed = healthy(test_cluster_of(server_with_faults(), 3, "")).await;
+    let mut testbed = healthy(test_cluster_of(server_with_faults(), 3, "")).await;
     run_ok(&testbed.cluster.nodes[0], &["partition", "split", "p"]);
-    quarantine_all_nodes(&testbed).await;
+    quarantine_all_nodes(&mut testbed).await;
     // Returns the number of failed transfers that a node has reported since its last successful one for this cause.
     let warnings = |node: &Node, cause: &str| {
         let log = std::fs::read_to_string(&node.log).unwrap();
         let recent = log.rsplit(&format!("{cause}: transferring leadership")).next().unwrap();
         recent.matches(&format!("{cause}, but leadership cannot be transferred")).count()
     };
-    let (nodes, causes) = (&testbed.cluster.nodes, ["a replica is in quarantine", "the clock is ahead"]);
-    let is_stuck = |node: &Node| warnings(node, causes[0]) > 0;
-    let leader = poll_until(async || nodes.iter().position(is_stuck).ok_or("no transfer has failed".into())).await;
+    let (leader, causes) = (2, ["a replica is in quarantine", "the clock is ahead"]);
+    let node = &testbed.cluster.nodes[leader];
+    poll_until(async || (warnings(node, causes[0]) > 0).then_some(()).ok_or(node.log_tail())).await;
     make_leader(&testbed, leader).await;
-    let node = &nodes[leader];
     put_file(node, "clock", &DAY_MS.to_string());
     poll_until(async || testbed.cluster.leader().await.filter(|now| *now != leader).ok_or("it still leads".into()))
         .await;

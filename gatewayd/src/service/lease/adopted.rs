@@ -14,15 +14,14 @@ use futures::future::join_all;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::stable::command::{Op, OpResult};
 use mareedb_ipc::wire::stable::local_query::{LeaseStatus, LocalQueryKind, LocalQueryResponse};
+use mareedb_ipc::wire::stable::shared_lease::RECOVERED_TTL_MS;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// The number of leases compared per batch.
 const PAGE: u32 = 4_096;
-/// The TTL that a recovered partition reports for a lease that it must adopt again (docs/formats/state.md).
-const RECOVERED_TTL_MS: u64 = u64::MAX;
-/// Maximum number of such adoptions in flight.
+/// Maximum number of adoptions that a recovered partition has in flight.
 const ADOPTIONS_MAX: usize = 256;
 
 /// The state of the first partition's leases, as seen during one pass over the partitions.

@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 pub const ADOPTION_MS: u64 = 10_000;
 /// Maximum number of separate ranges that are recorded for a lease. Every renewal rewrites them.
 pub const ADOPTER_RANGES_MAX: usize = 16;
+/// The TTL that a recovered partition reports for a lease that it must adopt again.
+pub const RECOVERED_TTL_MS: u64 = u64::MAX;
 
 /// A step in the life of shared leases. Each step is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,7 +18,7 @@ use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, PARTITION_LEVEL, SCALE_LEVEL, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::etcd::history_bytes;
 use mareedb_ipc::wire::stable::expiry::{Expiry, KeyLifetime, OnExpiry};
-use mareedb_ipc::wire::stable::shared_lease::Ending;
+use mareedb_ipc::wire::stable::shared_lease::{Ending, RECOVERED_TTL_MS};
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_planted::planted;
 use std::ops::Bound;
@@ -57,9 +57,6 @@ pub(super) const ADOPTED: Lease = Lease {
     user: String::new(),
     sharing: None,
 };
-
-/// The TTL that marks a lease which a recovered partition must adopt again. Its leader looks for this value.
-pub(super) const RECOVERED_TTL_MS: u64 = u64::MAX;
 
 /// Advances the expiry clock by the elapsed time in an entry's stamp. The clock stops between two leaders (ADR 20), and
 /// during a restore or a split.

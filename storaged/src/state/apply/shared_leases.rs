@@ -5,7 +5,7 @@
 //! lease when they are all gone (LEASE-11).
 
 use super::batch::Batch;
-use super::expiry::{self, RECOVERED_TTL_MS, add_due, live_lease, unschedule_check};
+use super::expiry::{self, add_due, live_lease, unschedule_check};
 use super::expiry_targets;
 use super::txn::Abort;
 use crate::state::error::StoreError;
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{OpResult, Outcome};
 use mareedb_ipc::wire::stable::partition::BOUNDARY_BYTES_MAX;
-use mareedb_ipc::wire::stable::shared_lease::{ADOPTION_MS, Ending, LeaseStep};
+use mareedb_ipc::wire::stable::shared_lease::{ADOPTION_MS, Ending, LeaseStep, RECOVERED_TTL_MS};
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_planted::planted;
 use std::ops::Bound;

@@ -1,11 +1,12 @@
 //! Serves HTTP/2 on the REST and etcd ports with the h2 library. hyper, which serves everything else, cannot send
 //! `100 Continue` over HTTP/2, and hides the stream ids that [`super::first_window`] needs.
 
+use super::ServeResult;
 use super::client_stream::ClientStream;
 use super::fast_path::relay::Grants;
 use super::first_window::WithheldWindow;
 use super::middleware::{Gate, ReceivedBody};
-use super::{LATE_FRAMES_MAX, PENDING_RESETS_MAX, PING_INTERVAL, ServeResult};
+use super::serving::{LATE_FRAMES_MAX, PENDING_RESETS_MAX, PING_INTERVAL};
 use crate::limits::STREAMS_MAX;
 use crate::limits::responses::{OpenRequest, ResponseBody, Watchdog};
 use crate::limits::uploads::Uploads;

@@ -1,4 +1,8 @@
+use super::calls::Response;
+use super::connection::HELD_MAX;
+use super::streams::{RAPID_RESETS_MAX, append_chunk};
 use super::*;
+use crate::etcd::UnaryBody;
 use crate::limits::responses::Watchdog;
 use crate::router::tests::TestNode;
 use bytes::BufMut;

@@ -1,7 +1,8 @@
 //! Passes the requests that hyper and h2 receive on any port through the pipeline, and on to the port's API.
 
+use super::Port;
 use super::client_stream::Requests;
-use super::{KEEP_ALIVE, Port};
+use super::serving::KEEP_ALIVE;
 use crate::auth::{Caller, Client, Transport};
 use crate::etcd::{EtcdApi, Format, Target};
 use crate::grpc;

@@ -1,5 +1,11 @@
+use super::from_client::{CLOSED_MAX, STREAMS_MAX, UNACKNOWLEDGED_MAX};
+use super::responses::TRAILERS;
 use super::*;
+use crate::server::fast_path::frames::{
+    self, HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, code, complete_frame_len, flag, kind, setting,
+};
 use crate::server::fast_path::headers::{Method, put_field};
+use bytes::{Buf, BufMut};
 use proptest::prelude::*;
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> BytesMut {

@@ -1,13 +1,12 @@
 //! The REST handlers for BFT mode.
 
-use super::App;
 use super::members::NoBody;
 use super::query::Params;
 use super::reply::{Failure, json};
+use super::{App, Context};
 use crate::auth::Caller;
 use crate::pipeline::operation;
 use crate::service::bft;
-use axum::Extension;
 use axum::extract::State;
 use axum::response::Response;
 use base64::Engine;
@@ -29,11 +28,7 @@ async fn approve(app: &App, caller: &Caller, params: &Params, keys: Vec<Bytes>) 
     Ok(json(&app.measure_call(&operation::SET_GUARD, bft::set_guard(&app.services.cluster, caller, request)).await?))
 }
 
-pub(super) async fn set_guard(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    NoBody(params): NoBody,
-) -> Result<Response, Failure> {
+pub(super) async fn set_guard(Context(app, caller): Context, NoBody(params): NoBody) -> Result<Response, Failure> {
     // A base64 `+` that was not percent-encoded has been decoded as a space.
     let keys = params.text("keys").unwrap_or_default().replace(' ', "+");
     let keys = keys.split(',').map(|key| STANDARD.decode(key).map(Bytes::from));
@@ -43,10 +38,6 @@ pub(super) async fn set_guard(
     approve(&app, &caller, &params, keys).await
 }
 
-pub(super) async fn remove_guard(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    NoBody(params): NoBody,
-) -> Result<Response, Failure> {
+pub(super) async fn remove_guard(Context(app, caller): Context, NoBody(params): NoBody) -> Result<Response, Failure> {
     approve(&app, &caller, &params, Vec::new()).await
 }

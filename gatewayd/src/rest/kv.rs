@@ -5,13 +5,12 @@ use super::condition::condition;
 use super::conversion::{convert, convert_response};
 use super::query::Params;
 use super::reply::{Failure, Json, json};
-use super::{App, token};
+use super::{App, Context, token};
 use crate::auth::Caller;
 use crate::pipeline::operation;
 use crate::service::kv::{Page, remaining_ms};
-use axum::Extension;
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
@@ -64,12 +63,7 @@ fn signature(headers: &HeaderMap) -> Result<String, ApiError> {
     }
 }
 
-pub(super) async fn put(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    params: Params,
-    request: Request,
-) -> Result<Response, Failure> {
+pub(super) async fn put(Context(app, caller): Context, params: Params, request: Request) -> Result<Response, Failure> {
     put_key(&app, &caller, params, request).await
 }
 
@@ -106,12 +100,7 @@ pub(super) async fn put_key(app: &App, caller: &Caller, params: Params, request:
     app.measure(&operation::PUT, response).await
 }
 
-pub(super) async fn get(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    params: Params,
-    request: Request,
-) -> Result<Response, Failure> {
+pub(super) async fn get(Context(app, caller): Context, params: Params, request: Request) -> Result<Response, Failure> {
     get_key(&app, &caller, params, request).await
 }
 
@@ -198,8 +187,7 @@ fn number_headers<const N: usize>(all: [(&'static str, Option<u64>); N]) -> Head
 }
 
 pub(super) async fn delete_range(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     params: Params,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
@@ -229,8 +217,7 @@ pub(super) async fn delete_range(
 
 /// Returns the history retention. PUT and DELETE first update it for a prefix.
 pub(super) async fn retention(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     method: Method,
     params: Params,
 ) -> Result<Response, Failure> {
@@ -262,8 +249,7 @@ fn revision_header(revision: u64) -> (HeaderName, HeaderValue) {
 }
 
 pub(super) async fn delete(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     uri: Uri,
     params: Params,
     headers: HeaderMap,
@@ -284,11 +270,7 @@ pub(super) async fn delete(
     app.measure(&operation::DELETE, response).await
 }
 
-pub(super) async fn list(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    params: Params,
-) -> Result<Response, Failure> {
+pub(super) async fn list(Context(app, caller): Context, params: Params) -> Result<Response, Failure> {
     let response = async {
         let mut request = v1::RangeRequest {
             correct_expiry: false,
@@ -337,8 +319,7 @@ pub(super) async fn list(
 }
 
 pub(super) async fn txn(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     params: Params,
     headers: HeaderMap,
     body: Body,

@@ -4,12 +4,10 @@ use super::body::read_body;
 use super::kv::{idempotency_key, not_text};
 use super::query::Params;
 use super::reply::{Failure, json};
-use super::{App, LOCKS};
-use crate::auth::Caller;
+use super::{App, Context, LOCKS};
 use crate::pipeline::operation;
-use axum::Extension;
 use axum::body::Body;
-use axum::extract::{Path, State};
+use axum::extract::Path;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use bytes::Bytes;
@@ -35,8 +33,7 @@ fn document(lease: &v1::Lease, params: &Params) -> Result<Lease, ApiError> {
 }
 
 pub(super) async fn grant(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     mut params: Params,
     headers: HeaderMap,
     body: Body,
@@ -57,8 +54,7 @@ pub(super) async fn grant(
 }
 
 pub(super) async fn renew(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     Path(id): Path<String>,
     params: Params,
     headers: HeaderMap,
@@ -71,8 +67,7 @@ pub(super) async fn renew(
 }
 
 pub(super) async fn revoke(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     Path(id): Path<String>,
     params: Params,
     headers: HeaderMap,
@@ -85,8 +80,7 @@ pub(super) async fn revoke(
 }
 
 pub(super) async fn get_lease(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     Path(id): Path<String>,
     params: Params,
     headers: HeaderMap,
@@ -98,11 +92,7 @@ pub(super) async fn get_lease(
     app.measure(&operation::READ_LEASES, response).await
 }
 
-pub(super) async fn list(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    params: Params,
-) -> Result<Response, Failure> {
+pub(super) async fn list(Context(app, caller): Context, params: Params) -> Result<Response, Failure> {
     let response = async {
         let request = v1::ListLeasesRequest {
             after: params.number("after")?.unwrap_or(0),
@@ -123,8 +113,7 @@ fn name_of(uri: &Uri) -> Result<Bytes, ApiError> {
 }
 
 pub(super) async fn lock(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     uri: Uri,
     mut params: Params,
     headers: HeaderMap,
@@ -152,12 +141,7 @@ pub(super) async fn lock(
     app.measure(&operation::LOCK, response).await
 }
 
-pub(super) async fn holders(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    uri: Uri,
-    params: Params,
-) -> Result<Response, Failure> {
+pub(super) async fn holders(Context(app, caller): Context, uri: Uri, params: Params) -> Result<Response, Failure> {
     let response = async {
         params.finish()?;
         let found = app

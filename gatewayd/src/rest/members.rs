@@ -1,13 +1,12 @@
 //! The REST handlers for membership changes.
 
-use super::App;
 use super::body::read_short_body;
 use super::query::Params;
 use super::reply::{Failure, json};
+use super::{App, Context};
 use crate::auth::Caller;
 use crate::pipeline::{Operation, operation};
 use crate::service::licence;
-use axum::Extension;
 use axum::body::Body;
 use axum::extract::{FromRequest, FromRequestParts, Path, Request, State};
 use axum::http::request::Parts;
@@ -64,19 +63,11 @@ async fn change(
     Ok(json(&Jobs::from(&jobs)))
 }
 
-pub(super) async fn jobs(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    params: Params,
-) -> Result<Response, Failure> {
+pub(super) async fn jobs(Context(app, caller): Context, params: Params) -> Result<Response, Failure> {
     change(&app, &caller, &operation::JOBS, params, MembersAction::Jobs).await
 }
 
-pub(super) async fn add(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    NoBody(params): NoBody,
-) -> Result<Response, Failure> {
+pub(super) async fn add(Context(app, caller): Context, NoBody(params): NoBody) -> Result<Response, Failure> {
     let action = MembersAction::Add {
         addr: params.text("addr").unwrap_or_default(),
         replaces: params.text("replace").unwrap_or_default(),
@@ -86,8 +77,7 @@ pub(super) async fn add(
 }
 
 pub(super) async fn remove(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     Name(name): Name,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
@@ -96,26 +86,20 @@ pub(super) async fn remove(
 }
 
 pub(super) async fn cancel(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     Name(name): Name,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
     change(&app, &caller, &operation::CANCEL_JOB, params, MembersAction::Cancel { name }).await
 }
 
-pub(super) async fn finalize(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    NoBody(params): NoBody,
-) -> Result<Response, Failure> {
+pub(super) async fn finalize(Context(app, caller): Context, NoBody(params): NoBody) -> Result<Response, Failure> {
     change(&app, &caller, &operation::FINALIZE, params, MembersAction::Finalize).await
 }
 
 /// Installs a licence. The request body is the unmodified licence file.
 pub(super) async fn install_licence(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     params: Params,
     body: Body,
 ) -> Result<Response, Failure> {

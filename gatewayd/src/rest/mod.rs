@@ -28,11 +28,16 @@ pub(crate) use conversion::convert;
 pub(crate) use dispatch::RestApi;
 pub(crate) use origin::{add_cors_headers, allowed_origin, screen_origin};
 
+use crate::auth::Caller;
 use crate::console::Console;
 use crate::daemons::StatusPages;
 use crate::pipeline::Operation;
 use crate::router::Router;
 use crate::service::Services;
+use axum::Extension;
+use axum::extract::FromRequestParts;
+use axum::extract::rejection::ExtensionRejection;
+use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use mareedb_api::ApiError;
 use reply::Failure;
@@ -72,6 +77,17 @@ impl App {
         call: impl Future<Output = Result<T, ApiError>>,
     ) -> impl Future<Output = Result<T, ApiError>> {
         self.router.metrics.measure(operation.label(), call, |error: &ApiError| error.code.as_str())
+    }
+}
+
+/// Extracts the shared state, and the caller that the pipeline has authorized.
+struct Context(App, Caller);
+
+impl FromRequestParts<App> for Context {
+    type Rejection = ExtensionRejection;
+    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Context, ExtensionRejection> {
+        let Extension(caller) = Extension::<Caller>::from_request_parts(parts, app).await?;
+        Ok(Context(app.clone(), caller))
     }
 }
 

@@ -1,13 +1,11 @@
 //! The REST handlers for listing, splitting and moving partitions.
 
-use super::App;
 use super::members::NoBody;
 use super::query::Params;
 use super::reply::{Failure, json};
-use crate::auth::Caller;
+use super::{App, Context};
 use crate::pipeline::operation;
 use crate::service::partitions;
-use axum::Extension;
 use axum::extract::State;
 use axum::response::Response;
 use mareedb_api::{ApiError, v1};
@@ -17,22 +15,14 @@ pub(super) async fn list(State(app): State<App>, params: Params) -> Result<Respo
     Ok(json(&partitions::list(&app.router)?))
 }
 
-pub(super) async fn split(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    NoBody(params): NoBody,
-) -> Result<Response, Failure> {
+pub(super) async fn split(Context(app, caller): Context, NoBody(params): NoBody) -> Result<Response, Failure> {
     let request = v1::SplitRequest { key: params.bytes("key").unwrap_or_default(), timeout_ms: params.timeout_ms() };
     params.finish()?;
     let call = partitions::split(&app.services.cluster, &caller, request);
     Ok(json(&app.measure_call(&operation::SPLIT_PARTITION, call).await?))
 }
 
-pub(super) async fn move_one(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    NoBody(params): NoBody,
-) -> Result<Response, Failure> {
+pub(super) async fn move_one(Context(app, caller): Context, NoBody(params): NoBody) -> Result<Response, Failure> {
     let request = v1::MoveRequest {
         id: params
             .number("id")?

@@ -2,13 +2,12 @@
 
 mod tile_path;
 
-use super::App;
 use super::members::NoBody;
 use super::query::Params;
 use super::reply::{Failure, json};
+use super::{App, Context};
 use crate::auth::Caller;
 use crate::service::tamperlock;
-use axum::Extension;
 use axum::extract::{FromRequestParts, Path, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
@@ -67,8 +66,7 @@ fn wants_json(params: &Params, headers: &HeaderMap) -> Result<bool, ApiError> {
 }
 
 pub(super) async fn checkpoint(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     group_path: GroupPath,
     params: Params,
     headers: HeaderMap,
@@ -84,8 +82,7 @@ pub(super) async fn checkpoint(
 }
 
 pub(super) async fn receipt(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     group_path: GroupPath,
     params: Params,
 ) -> Result<Response, Failure> {
@@ -93,11 +90,7 @@ pub(super) async fn receipt(
     receipt_response(&app, &caller, request, params).await
 }
 
-pub(super) async fn receipt_by_key(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
-    params: Params,
-) -> Result<Response, Failure> {
+pub(super) async fn receipt_by_key(Context(app, caller): Context, params: Params) -> Result<Response, Failure> {
     let missing = || ApiError::bad_request("parameter key is missing: specify a key that the write put or deleted");
     let request = v1::ReceiptRequest { key: params.bytes("key").ok_or_else(missing)?, ..v1::ReceiptRequest::default() };
     receipt_response(&app, &caller, request, params).await
@@ -116,8 +109,7 @@ async fn receipt_response(
 }
 
 pub(super) async fn proof(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     group_path: GroupPath,
     params: Params,
 ) -> Result<Response, Failure> {
@@ -132,8 +124,7 @@ pub(super) async fn proof(
 }
 
 pub(super) async fn consistency(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     group_path: GroupPath,
     params: Params,
 ) -> Result<Response, Failure> {
@@ -148,8 +139,7 @@ pub(super) async fn consistency(
 }
 
 pub(super) async fn tile(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     group_path: GroupPath,
     params: Params,
 ) -> Result<Response, Failure> {

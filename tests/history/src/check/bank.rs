@@ -8,6 +8,7 @@
 //! that was acknowledged before the read started, and `max_staleness_ms` moves that cutoff back by the given time
 //! (LIN-4). No read may reflect a transfer that failed or that started after the read ended.
 
+use super::check_each;
 use super::sums::Sums;
 use crate::{Call, History, Object, Operation, Outcome, Report, Response};
 use std::collections::{BTreeMap, HashMap};
@@ -36,15 +37,7 @@ struct Account {
 
 /// Checks all banks of a history.
 pub fn check(history: &History) -> Report {
-    let mut report = Report::new(NAME);
-    for (object, operations) in history.by_object() {
-        if matches!(object, Object::Bank(_)) {
-            report.objects += 1;
-            report.operations += operations.len() as u64;
-            check_bank(object, &operations, &mut report);
-        }
-    }
-    report
+    check_each(NAME, history, |object| matches!(object, Object::Bank(_)), check_bank)
 }
 
 fn check_bank(object: Object<'_>, operations: &[&Operation], report: &mut Report) {

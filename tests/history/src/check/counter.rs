@@ -8,6 +8,7 @@
 //!
 //! The checker can miss a failed increment that was applied anyway, if other increments have an unknown outcome.
 
+use super::check_each;
 use super::sums::Sums;
 use crate::{Call, History, Object, Operation, Outcome, Report, Response};
 
@@ -26,15 +27,7 @@ struct Observation<'a> {
 
 /// Checks all counters of a history.
 pub fn check(history: &History) -> Report {
-    let mut report = Report::new(NAME);
-    for (object, operations) in history.by_object() {
-        if matches!(object, Object::Counter(_)) {
-            report.objects += 1;
-            report.operations += operations.len() as u64;
-            check_counter(object, &operations, &mut report);
-        }
-    }
-    report
+    check_each(NAME, history, |object| matches!(object, Object::Counter(_)), check_counter)
 }
 
 fn check_counter(object: Object<'_>, operations: &[&Operation], report: &mut Report) {

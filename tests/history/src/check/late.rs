@@ -4,6 +4,7 @@
 //! it with a higher revision than a write that started long after it was abandoned. The time of the read is irrelevant:
 //! without a quorum the write can wait in a log, and later writes are still ordered after it.
 
+use super::check_each;
 use super::source::{may_have_written, written};
 use crate::{History, Object, Operation, Outcome, Report, Response};
 use std::collections::HashMap;
@@ -16,15 +17,7 @@ pub const ALLOWED_NS: u64 = 5_000_000_000;
 
 /// Checks that no write with an unknown outcome was applied late.
 pub fn check(history: &History) -> Report {
-    let mut report = Report::new(NAME);
-    for (object, operations) in &history.by_object() {
-        if matches!(object, Object::Register(_)) {
-            report.objects += 1;
-            report.operations += operations.len() as u64;
-            check_key(*object, operations, &mut report);
-        }
-    }
-    report
+    check_each(NAME, history, |object| matches!(object, Object::Register(_)), check_key)
 }
 
 fn check_key(object: Object<'_>, operations: &[&Operation], report: &mut Report) {

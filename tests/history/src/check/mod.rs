@@ -15,7 +15,7 @@ pub mod set;
 mod source;
 mod sums;
 
-use crate::{History, Report, Verdict};
+use crate::{History, Object, Operation, Report, Verdict};
 
 /// Settings of the checkers.
 #[derive(Clone, Copy, Debug)]
@@ -70,4 +70,20 @@ pub fn all(history: &History, options: &Options) -> Vec<Report> {
 /// Returns the worst verdict of the reports.
 pub fn verdict(reports: &[Report]) -> Verdict {
     reports.iter().map(Report::verdict).max().unwrap_or(Verdict::Holds)
+}
+
+/// Runs `check` on the operations of each selected object, and counts both in a report of the checker `name`.
+fn check_each(
+    name: &'static str,
+    history: &History,
+    is_selected: impl Fn(Object<'_>) -> bool,
+    check: impl Fn(Object<'_>, &[&Operation], &mut Report),
+) -> Report {
+    let mut report = Report::new(name);
+    for (object, operations) in history.by_object().into_iter().filter(|(object, _)| is_selected(*object)) {
+        report.objects += 1;
+        report.operations += operations.len() as u64;
+        check(object, &operations, &mut report);
+    }
+    report
 }

@@ -9,8 +9,8 @@
 //! Keys are checked independently. This is sufficient, because a history is linearizable if and only if the history of
 //! each object is.
 
-use super::Options;
 use super::source::{Source, source};
+use super::{Options, check_each};
 use crate::linear::{Conflict, Linearization, Model, Timed, linearize};
 use crate::{Call, History, Object, Operation, Outcome, Report, Response};
 use std::collections::HashMap;
@@ -110,15 +110,12 @@ impl<'a> Values<'a> {
 
 /// Checks all registers of a history.
 pub fn check(history: &History, options: &Options) -> Report {
-    let mut report = Report::new(NAME);
-    for (object, operations) in history.by_object() {
-        if matches!(object, Object::Register(_)) {
-            report.objects += 1;
-            report.operations += operations.len() as u64;
-            check_key(object, &operations, options, &mut report);
-        }
-    }
-    report
+    check_each(
+        NAME,
+        history,
+        |object| matches!(object, Object::Register(_)),
+        |object, operations, report| check_key(object, operations, options, report),
+    )
 }
 
 fn check_key(object: Object<'_>, operations: &[&Operation], options: &Options, report: &mut Report) {

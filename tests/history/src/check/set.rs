@@ -9,6 +9,7 @@
 //!   started. Even a stale read observes a single revision.
 //! - For any two reads, one is a subset of the other.
 
+use super::check_each;
 use crate::{Call, History, Object, Operation, Outcome, Report, Response};
 use std::collections::HashMap;
 
@@ -26,15 +27,7 @@ struct Read<'a> {
 
 /// Checks all sets of a history.
 pub fn check(history: &History) -> Report {
-    let mut report = Report::new(NAME);
-    for (object, operations) in history.by_object() {
-        if matches!(object, Object::Set(_)) {
-            report.objects += 1;
-            report.operations += operations.len() as u64;
-            check_set(object, &operations, &mut report);
-        }
-    }
-    report
+    check_each(NAME, history, |object| matches!(object, Object::Set(_)), check_set)
 }
 
 fn check_set(object: Object<'_>, operations: &[&Operation], report: &mut Report) {

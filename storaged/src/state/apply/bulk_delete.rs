@@ -8,10 +8,11 @@ use super::write::{self, Cause, KeyWrite};
 use crate::state::error::StoreError;
 use crate::state::keys;
 use crate::state::read::range::current_bounds;
+use crate::state::read::stored::Stored;
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_trust::leaf::Write;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeBounds};
 
 /// The number of keys that are fetched at a time.
@@ -25,28 +26,49 @@ pub(super) struct BulkDelete {
     cause: Cause,
     /// The number of the entry's other writes that precede it.
     position: usize,
+    /// The keys that were deleted singly because the entry also puts them, each with the index of that deletion among
+    /// the entry's writes. Watches see it together with the others, in key order.
+    singles: BTreeMap<Bytes, usize>,
 }
 
-/// Schedules the deletion of the keys in `[start, end)` that the entry has not written.
-pub(super) fn add_range(batch: &mut Batch, start: &[u8], end: &[u8]) {
-    let ((from, to), position) = (current_bounds(start, end), batch.written.writes.len());
-    batch.written.bulk.push(BulkDelete { from, to, prefix_bytes: 1, cause: Cause::Request, position });
+/// Schedules the deletion of the keys in `[start, end)` that the entry has not written. Those that it has put are
+/// passed in `own`, and are deleted immediately.
+pub(super) fn add_range(batch: &mut Batch, start: &[u8], end: &[u8], own: Vec<Stored>) -> Result<(), StoreError> {
+    let ((from, to), position, mut singles) = (current_bounds(start, end), batch.written.writes.len(), BTreeMap::new());
+    for stored in own {
+        write::delete_any(batch, &stored.key, stored.resolve(batch.base())?)?;
+        singles.insert(stored.key, batch.written.writes.len() - 1);
+    }
+    batch.written.bulk.push(BulkDelete { from, to, prefix_bytes: 1, cause: Cause::Request, position, singles });
+    Ok(())
+}
+
+/// Deletes a key of a scheduled range immediately, so that the entry can put it. Returns whether it existed.
+pub(super) fn delete_now(batch: &mut Batch, key: &Bytes) -> Result<bool, StoreError> {
+    let (index, existed) = (batch.written.writes.len(), write::delete(batch, key, Cause::Request)?);
+    if let Some(range) = batch.written.bulk.iter_mut().find(|range| existed && range.contains(key)) {
+        range.singles.insert(key.clone(), index);
+    }
+    Ok(existed)
 }
 
 /// Schedules the deletion of a lease's remaining keys. The entry must write nothing else afterwards.
 pub(super) fn add_lease(batch: &mut Batch, lease: u64, cause: Cause) {
     let (from, position) = (keys::leased(lease, b""), batch.written.writes.len());
-    batch.written.bulk.push(BulkDelete { to: after_prefix(&from), prefix_bytes: from.len(), from, cause, position });
+    let (to, prefix_bytes) = (after_prefix(&from), from.len());
+    batch.written.bulk.push(BulkDelete { from, to, prefix_bytes, cause, position, singles: BTreeMap::new() });
 }
 
 /// Returns whether a user key lies in one of the ranges.
 pub(super) fn covers(ranges: &[BulkDelete], key: &[u8]) -> bool {
-    ranges
-        .iter()
-        .any(|it| RangeBounds::<Vec<u8>>::contains(&(Bound::Included(&it.from), it.to.as_ref()), &keys::current(key)))
+    ranges.iter().any(|range| range.contains(key))
 }
 
 impl BulkDelete {
+    fn contains(&self, key: &[u8]) -> bool {
+        RangeBounds::<Vec<u8>>::contains(&(Bound::Included(&self.from), self.to.as_ref()), &keys::current(key))
+    }
+
     /// Visits the user keys in order, each with the stored value of its pair.
     fn for_each(
         &self,
@@ -78,11 +100,19 @@ pub(super) fn commit(batch: &mut Batch) -> Result<(), StoreError> {
     let (ranges, writes) = (std::mem::take(&mut batch.written.bulk), std::mem::take(&mut batch.written.writes));
     add_to_chain(batch, &ranges, &writes)?;
     let written: BTreeSet<_> = writes.iter().map(|write| &write.key).collect();
-    let mut listed = 0;
+    let in_ranges: BTreeSet<_> = ranges.iter().flat_map(|range| range.singles.values()).collect();
+    let mut others = (0..writes.len()).filter(|at| !in_ranges.contains(at)).peekable();
+    let list = |batch: &mut Batch, at: usize| batch.list_changes(&writes[at..=at]);
     batch.spill()?;
     for (index, range) in ranges.iter().enumerate() {
-        batch.list_changes(&writes[std::mem::replace(&mut listed, range.position)..range.position]);
+        while let Some(at) = others.next_if(|at| *at < range.position) {
+            list(batch, at);
+        }
+        let mut singles = range.singles.iter().peekable();
         range.for_each(batch, |batch, key, stored| {
+            while let Some((_, at)) = singles.next_if(|(single, _)| **single < key) {
+                list(batch, *at);
+            }
             if written.contains(&key) || covers(&ranges[..index], &key) {
                 return Ok(());
             }
@@ -97,8 +127,9 @@ pub(super) fn commit(batch: &mut Batch) -> Result<(), StoreError> {
             batch.list_changes(deletion.as_slice());
             batch.spill()
         })?;
+        singles.for_each(|(_, at)| list(batch, *at));
     }
-    batch.list_changes(&writes[listed..]);
+    others.for_each(|at| list(batch, at));
     batch.written.clear();
     Ok(())
 }

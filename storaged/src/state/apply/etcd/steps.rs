@@ -264,7 +264,7 @@ fn check_put(batch: &mut Batch, key: &Bytes, budget: &mut Budget) -> Result<bool
         Some(item) if !is_written => {
             // The bulk delete will skip the key, so it is deleted now.
             budget.bulk_bytes = budget.bulk_bytes.saturating_sub(write::size(key, Some(&item.value)));
-            Ok(write::delete(batch, key, Cause::Request)?)
+            Ok(bulk_delete::delete_now(batch, key)?)
         }
         _ => Err(Rejection::DuplicateKey.into()),
     }
@@ -336,10 +336,7 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -
                     }
                     Ok(true)
                 })?;
-                for stored in own {
-                    write::delete_any(batch, &stored.key, stored.resolve(batch.base())?)?;
-                }
-                bulk_delete::add_range(batch, &rest.start, &rest.end);
+                bulk_delete::add_range(batch, &rest.start, &rest.end, own)?;
                 break 'keys;
             }
             if batch.written.is_full() {

@@ -238,8 +238,6 @@ fn a_request_may_put_and_delete_one_key_in_any_order() {
             assert_eq!(previous.as_ref(), states[round + 1].get(&key).filter(|_| !is_created), "round {round}");
             watched.push((key, item));
         }
-        // A bulk delete reports the keys that the request also puts out of key order.
-        [&mut watched, &mut events].into_iter().for_each(|all| all.sort_by(|a, b| a.0.cmp(&b.0)));
         assert_eq!(watched, events, "round {round}");
         states.push(keys);
         if round % 30 == 29 {

@@ -11,6 +11,7 @@
 //! | `b` | retained prefix id, revision, user key | change under that prefix |
 //! | `l` | lease | TTL and deadline |
 //! | `k` | lease, user key | empty (lease index) |
+//! | `j` | lease, user key | empty (index of the leased keys whose `on_expiry` put writes another key) |
 //! | `w` | user key | [target](super::apply::expiry_targets) of the `on_expiry` puts of ending leases |
 //! | `x` | expiry clock time, then 0 and a user key or 1 and a lease | empty (expiry index) |
 //! | `f` | | oldest revision readable on this replica, if its state was received without history |
@@ -233,6 +234,11 @@ pub(super) fn leased(lease: u64, key: &[u8]) -> Vec<u8> {
 /// Extracts the user key from a `k` key, or returns `None` if it is invalid.
 pub(super) fn parse_leased(bytes: &[u8]) -> Option<&[u8]> {
     bytes.strip_prefix(b"k")?.get(8..).filter(|key| is_user_key(key))
+}
+
+/// Returns the index key of a leased key whose `on_expiry` put writes another key.
+pub(super) fn expiry_source(lease: u64, key: &[u8]) -> Vec<u8> {
+    joined(b'j', &lease.to_be_bytes(), key)
 }
 
 pub(super) fn expiry_target(key: &[u8]) -> Vec<u8> {

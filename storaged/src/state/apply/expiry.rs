@@ -18,7 +18,7 @@ use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, PARTITION_LEVEL, SCALE_LEVEL, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::etcd::history_bytes;
 use mareedb_ipc::wire::stable::expiry::{Expiry, KeyLifetime, OnExpiry};
-use mareedb_ipc::wire::stable::shared_lease::{Ending, RECOVERED_TTL_MS};
+use mareedb_ipc::wire::stable::shared_lease::Ending;
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_planted::planted;
 use std::ops::Bound;
@@ -93,7 +93,6 @@ pub(in crate::state) fn lease_end_ms(state: &StateRecord, lease: &Lease) -> u64 
 /// LEASE-2: a leader change does not reset the deadlines of leases.
 pub(super) fn on_new_leader(batch: &mut Batch) -> Result<(), StoreError> {
     record_interruption(&mut batch.state);
-    shared_leases::drop_inherited(batch)?;
     planted!(LeasesBeginAnew => {
         for (key, lease) in batch.range(b"l".to_vec(), after_prefix(b"l"), usize::MAX)? {
             let mut lease: Lease = records::read(&lease)?;
@@ -129,7 +128,10 @@ pub(super) fn live_lease(batch: &Batch, id: u64) -> Result<Option<Lease>, StoreE
 /// adopt it first, because the first partition would not know to close it there (LEASE-8).
 fn accepts_keys(batch: &Batch, id: u64) -> Result<bool, StoreError> {
     let must_adopt = batch.state.uses_tickets() && !batch.state.partition.owns_leases();
-    Ok(live_lease(batch, id)?.is_some_and(|lease| !must_adopt || lease.ttl_ms == ADOPTED.ttl_ms))
+    let is_adopted = |lease: Lease| {
+        lease.ttl_ms == ADOPTED.ttl_ms && batch.state.partition.lease_marks.recovery_of(&lease).is_none()
+    };
+    Ok(live_lease(batch, id)?.is_some_and(|lease| !must_adopt || is_adopted(lease)))
 }
 
 /// Computes the expiry of a key that is written now.
@@ -179,6 +181,7 @@ fn remove_due(batch: &mut Batch, at_ms: u64, target: Due<'_>) {
 pub(super) fn attach(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
     let writes_another = expiry.on_expiry.as_ref().is_some_and(|put| put.key != key);
     batch.state.partition.has_on_expiry |= writes_another && batch.state.level >= PARTITION_LEVEL;
+    expiry_targets::index(batch, key, expiry);
     match expiry.lease {
         0 => add_due(batch, expiry.due_ms, Due::Key(key)),
         lease => batch.replace(keys::leased(lease, key), None, Some(Bytes::new())),
@@ -222,14 +225,17 @@ pub(super) fn expire_adopted(batch: &mut Batch, leases: &[u64]) -> Result<OpResu
     for id in leases {
         if let Some(mut lease) = batch.read::<Lease>(&keys::lease(*id))?.filter(|lease| lease.has_expired.is_none()) {
             unschedule_check(batch, *id, &lease);
-            lease.sharing = match (&lease.sharing, lease.ttl_ms) {
-                // LEASE-9: only a recovery lets an adopted lease end without being closed here. It was live at `at`.
-                (Some(Sharing::Live(at, _)), 0 | RECOVERED_TTL_MS) => {
-                    expiry_targets::track(batch, *id)?;
-                    Some(Sharing::Ended(*at))
-                }
-                _ => lease.closed_at().map(Sharing::Ended),
+            // LEASE-9: only a recovery, of this partition or of the first, lets an adopted lease end without being
+            // closed here. It was still live at the revision of this partition's recovery, and at that of its `Share`.
+            let shared_at = match (&lease.sharing, lease.ttl_ms) {
+                (Some(Sharing::Live(at, _)), 0) => Some(*at),
+                _ => None,
             };
+            let live_at = batch.state.partition.lease_marks.recovery_of(&lease).or(shared_at);
+            if live_at.is_some() {
+                expiry_targets::track(batch, *id)?;
+            }
+            lease.sharing = live_at.or(lease.closed_at()).map(Sharing::Ended);
             (lease.has_expired, lease.check_ms) = (Some(true), batch.state.extension.clock_ms);
             add_due(batch, lease.check_ms, Due::Lease(*id));
             batch.put(keys::lease(*id), &lease)?;
@@ -277,7 +283,9 @@ pub(super) fn add_lease(
     let knows_adopters = state.level >= TICKET_LEVEL
         && state.etcd.is_none()
         && !(state.extension.is_restoring() && state.partition.range.is_some());
-    let sharing = knows_adopters.then(|| Sharing::Live(Revision(0), Adopters::default()));
+    // No earlier recovery can have lost one of this lease's adopters.
+    let shared_at = state.partition.lease_marks.recoveries.last().map_or(Revision(0), |at| at.next());
+    let sharing = knows_adopters.then(|| Sharing::Live(shared_at, Adopters::default()));
     let unix_ms = context.unix_ms + remaining_ms;
     let lease = Lease { ttl_ms, due_ms, unix_ms, check_ms: due_ms, has_expired: None, user, sharing };
     batch.put(keys::lease(id), &lease)?;

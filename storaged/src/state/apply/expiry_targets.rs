@@ -2,7 +2,7 @@
 //!
 //! Such a put must yield to any later change of its target. A deleted key has no version to compare, and the history
 //! differs between replicas. From the moment a lease is closed, each of its targets therefore has a `w` pair, which
-//! records deletions.
+//! records deletions. The `j` pairs index the keys that have a target, so that the others need not be read.
 
 use super::batch::Batch;
 use super::txn::ranges;
@@ -14,6 +14,7 @@ use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::expiry::Expiry;
+use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_planted::planted;
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -27,13 +28,40 @@ fn may_have_targets(batch: &Batch) -> bool {
     batch.state.partition.has_on_expiry && batch.state.extension.leases > 0
 }
 
+/// Records which leases may have keys that are not indexed. Must be called before the format level is raised.
+pub(super) fn on_raise(batch: &mut Batch, level: u32) -> Result<(), StoreError> {
+    if batch.state.level < TICKET_LEVEL
+        && level >= TICKET_LEVEL
+        && batch.state.etcd.is_none()
+        && may_have_targets(batch)
+    {
+        // A lease's id is a revision of the first partition, whose clock may be ahead.
+        let mut last = batch.state.clock.0;
+        batch.scan(keys::lease(last), after_prefix(b"l"), |key, _| {
+            last = keys::parse_lease(&key).unwrap_or(last);
+            Ok(true)
+        })?;
+        batch.state.partition.lease_marks.unindexed_max = last;
+    }
+    Ok(())
+}
+
+/// Adds a new version to the index if it has a target.
+pub(super) fn index(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
+    if batch.state.level >= TICKET_LEVEL && target_of(key, expiry).is_some() {
+        batch.replace(keys::expiry_source(expiry.lease, key), None, Some(Bytes::new()));
+    }
+}
+
 /// Starts to track the targets of a lease. Must be called once, when it is first stored as closed or with the revision
 /// of its end.
 pub(super) fn track(batch: &mut Batch, lease: u64) -> Result<(), StoreError> {
     if !may_have_targets(batch) {
         return Ok(());
     }
-    let (all, mut sources) = (keys::leased(lease, b""), BTreeMap::<Vec<u8>, u64>::new());
+    let is_indexed = lease > batch.state.partition.lease_marks.unindexed_max;
+    let all = if is_indexed { keys::expiry_source(lease, b"") } else { keys::leased(lease, b"") };
+    let mut sources = BTreeMap::<Vec<u8>, u64>::new();
     batch.scan(all.clone(), after_prefix(&all), |pair, _| {
         let key = &pair[all.len()..];
         ranges::scan(batch, key, &[key, &[0]].concat(), |stored| {
@@ -52,11 +80,13 @@ pub(super) fn track(batch: &mut Batch, lease: u64) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Stops tracking the target of a version that is no longer current.
+/// Removes a version that is no longer current from the index, and stops tracking its target.
 pub(super) fn untrack(batch: &mut Batch, key: &[u8], expiry: &Expiry) -> Result<(), StoreError> {
+    let Some(target) = target_of(key, expiry).filter(|_| batch.state.level >= TICKET_LEVEL) else { return Ok(()) };
+    batch.remove(keys::expiry_source(expiry.lease, key))?;
+    let pair = keys::expiry_target(target);
     let is_tracked = |lease: Lease| lease.closed_at().or(lease.ended_at()).is_some();
-    if let Some(pair) = target_of(key, expiry).map(|target| keys::expiry_target(target))
-        && let Some(target) = batch.read::<ExpiryTarget>(&pair)?
+    if let Some(target) = batch.read::<ExpiryTarget>(&pair)?
         && batch.read(&keys::lease(expiry.lease))?.is_some_and(is_tracked)
     {
         match target.sources.saturating_sub(1) {

@@ -223,9 +223,6 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
         }
         Command::EndSplit { child } => {
             split::end(&mut batch.state, child);
-            if batch.state.partition.was_recovered_in_split {
-                shared_leases::on_recovery(batch)?;
-            }
             encode(&Outcome::Ticked).into()
         }
         Command::Sweep => {
@@ -234,7 +231,7 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
         }
         Command::Advance { to } => {
             if to == Revision(0) {
-                shared_leases::on_recovery(batch)?;
+                shared_leases::on_recovery(&mut batch.state);
             }
             encode(&Outcome::Ticked).into()
         }
@@ -259,6 +256,7 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
                 batch.state.partition.has_on_expiry = batch.state.extension.due_pairs > 0;
                 batch.state.partition.since = context.revision;
             }
+            expiry_targets::on_raise(batch, level)?;
             // From now on the state record uses the new format. The level never decreases.
             batch.state.level = batch.state.level.max(level);
             if level >= CHAIN_LEVEL && batch.state.chain.is_none() {

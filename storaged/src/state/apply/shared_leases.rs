@@ -10,21 +10,21 @@ use super::expiry_targets;
 use super::txn::Abort;
 use crate::state::error::StoreError;
 use crate::state::keys::{self, Due};
-use crate::state::records::{self, Adopters, Lease, NEVER, Sharing};
+use crate::state::records::{Adopters, Lease, LeaseMarks, NEVER, Sharing, StateRecord};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{OpResult, Outcome};
 use mareedb_ipc::wire::stable::partition::BOUNDARY_BYTES_MAX;
-use mareedb_ipc::wire::stable::shared_lease::{ADOPTION_MS, Ending, LeaseStep, RECOVERED_TTL_MS};
+use mareedb_ipc::wire::stable::shared_lease::{ADOPTION_MS, Ending, LeaseStep};
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_planted::planted;
 use std::ops::Bound;
 
 /// The time of the `x` pair of a lease that waits for its adopters. The pair never becomes due, and serves as an index.
 pub(in crate::state) const ENDING_MS: u64 = NEVER - 1;
-/// Replaces the revision of a lease's last `Share` when the first partition is recovered. Its adopters are unknown too.
-const SHARE_LOST: Revision = Revision(u64::MAX);
+/// Maximum number of inherited ending leases that one entry visits.
+const INHERITED_PER_ENTRY_MAX: usize = if cfg!(test) { 2 } else { 1_024 };
 
 fn is_long_ago(at: Revision, now: Revision) -> bool {
     now.unix_ms() > at.unix_ms() + ADOPTION_MS
@@ -42,13 +42,13 @@ pub(super) fn run(batch: &mut Batch, step: &LeaseStep) -> Result<OpResult, Abort
     match (step, batch.state.partition.owns_leases()) {
         (LeaseStep::Share { lease: id, range }, true) => {
             let lease = live_lease(batch, *id)?.ok_or_else(|| unknown(*id))?;
-            let mut adopters = recorded_adopters(&lease, &own.end);
+            let mut adopters = recorded_adopters(&lease, &batch.state.partition.lease_marks, &own.end);
             adopters.add(range.clone());
             batch.put(keys::lease(*id), &Lease { sharing: Some(Sharing::Live(now, adopters)), ..lease })?;
         }
         (LeaseStep::Adopt { lease: id, shared_at }, false) => {
             planted!(LateAdoption => return expiry::adopt(batch, *id));
-            if is_long_ago(*shared_at, now) {
+            if may_precede_lost_entry(&mut batch.state, *shared_at) || is_long_ago(*shared_at, now) {
                 return Err(unknown(*id));
             }
             expiry::adopt(batch, *id)?;
@@ -102,8 +102,9 @@ fn narrow(
     first_end: &Bytes,
 ) -> Result<(), StoreError> {
     let Some(lease) = live_lease(batch, id)? else { return Ok(()) };
-    let mut adopters = recorded_adopters(&lease, first_end);
-    if lease.shared_at() == SHARE_LOST {
+    let marks = &batch.state.partition.lease_marks;
+    let mut adopters = recorded_adopters(&lease, marks, first_end);
+    if marks.recovery_of(&lease).is_some() {
         // Any lost `Share` precedes this entry, so a later release can be compared with its revision.
         let sharing = Some(Sharing::Live(batch.state.clock, adopters));
         return batch.put(keys::lease(id), &Lease { sharing, ..lease });
@@ -118,35 +119,20 @@ fn narrow(
     Ok(())
 }
 
-/// Updates the live leases of a recovered partition, because others may have acted on the entries that it has lost
-/// (LEASE-10). The first partition may lack a `Share`, and any other a `Release` or `Close`.
-pub(super) fn on_recovery(batch: &mut Batch) -> Result<(), StoreError> {
-    if batch.state.level < TICKET_LEVEL {
-        return Ok(());
+/// Records a recovery, which outdates all live leases ([`LeaseMarks::recovery_of`]).
+pub(super) fn on_recovery(state: &mut StateRecord) {
+    if state.level >= TICKET_LEVEL {
+        let marks = &mut state.partition.lease_marks;
+        marks.recoveries.push(state.clock);
+        marks.resumed_at = None;
     }
-    // PART-2: the end of the split calls this again.
-    batch.state.partition.was_recovered_in_split = batch.state.partition.is_frozen();
-    if batch.state.partition.is_frozen() {
-        return Ok(());
-    }
-    for (key, raw) in batch.range(b"l".to_vec(), after_prefix(b"l"), usize::MAX)? {
-        let lease: Lease = records::read(&raw)?;
-        // After a second recovery, only the revision of the first is certain to precede the lease's end.
-        if !lease.is_live() || lease.ttl_ms == RECOVERED_TTL_MS {
-            continue;
-        }
-        let id = keys::parse_lease(&key).ok_or_else(|| StoreError::Damaged("invalid lease key".into()))?;
-        let (attached, live_at) = (keys::leased(id, b""), |at| Some(Sharing::Live(at, Adopters::default())));
-        if batch.state.partition.owns_leases() {
-            batch.put(key, &Lease { sharing: live_at(SHARE_LOST), ..lease })?;
-        } else if first_pair(batch, attached.clone(), after_prefix(&attached))?.is_none() {
-            expiry::erase_lease(batch, &key, &raw)?;
-        } else {
-            let sharing = live_at(batch.state.clock);
-            batch.put(key, &Lease { ttl_ms: RECOVERED_TTL_MS, sharing, ..lease })?;
-        }
-    }
-    Ok(())
+}
+
+/// LEASE-8: returns whether a recovery may have lost a `Close` that followed a `Share`. The lost revisions are
+/// unknown, so this holds for the first adoption after a recovery, and for any that was permitted before that one.
+fn may_precede_lost_entry(state: &mut StateRecord, shared_at: Revision) -> bool {
+    let marks = &mut state.partition.lease_marks;
+    !marks.recoveries.is_empty() && shared_at <= *marks.resumed_at.get_or_insert(state.clock)
 }
 
 /// Returns the shortest prefix of a key that is certain to be in the same partition.
@@ -170,10 +156,10 @@ pub(super) fn on_key_moved(batch: &mut Batch, id: u64, key: &[u8]) -> Result<(),
 }
 
 /// Returns the adopters that the first partition has recorded, or else all keys from its end on.
-fn recorded_adopters(lease: &Lease, first_end: &Bytes) -> Adopters {
+fn recorded_adopters(lease: &Lease, marks: &LeaseMarks, first_end: &Bytes) -> Adopters {
     match &lease.sharing {
-        Some(Sharing::Live(at, adopters) | Sharing::Ending(at, adopters, _) | Sharing::Removing(at, adopters, _))
-            if *at != SHARE_LOST =>
+        Some(Sharing::Live(_, adopters) | Sharing::Ending(_, adopters, _) | Sharing::Removing(_, adopters, _))
+            if marks.recovery_of(lease).is_none() =>
         {
             adopters.clone()
         }
@@ -185,13 +171,14 @@ fn recorded_adopters(lease: &Lease, first_end: &Bytes) -> Adopters {
 /// returns the key of the first pair in a range of the tree.
 pub(in crate::state) fn adopters_of(
     (id, lease): (u64, &Lease),
+    marks: &LeaseMarks,
     first_end: &Bytes,
     first_pair: impl FnOnce(Vec<u8>, Bound<Vec<u8>>) -> Result<Option<Vec<u8>>, StoreError>,
 ) -> Result<Adopters, StoreError> {
     if first_end.is_empty() {
         return Ok(Adopters::default());
     }
-    let mut adopters = recorded_adopters(lease, first_end);
+    let mut adopters = recorded_adopters(lease, marks, first_end);
     // The sweep after a split may not have reached all of the lease's keys yet.
     let unswept = first_pair(keys::leased(id, first_end), after_prefix(&keys::leased(id, b"")))?;
     if let Some(key) = unswept.as_deref().and_then(keys::parse_leased) {
@@ -210,7 +197,8 @@ pub(super) fn begin_ending(batch: &mut Batch, id: u64, lease: &Lease, ending: En
     let Some(range) = partition.range.as_ref().filter(|_| batch.state.uses_tickets() && partition.owns_leases()) else {
         return Ok(false);
     };
-    let adopters = adopters_of((id, lease), &range.end, |from, to| first_pair(batch, from, to))?;
+    let adopters =
+        adopters_of((id, lease), &partition.lease_marks, &range.end, |from, to| first_pair(batch, from, to))?;
     planted!(AdoptersNotAwaited => return Ok(false));
     if adopters.0.is_empty() {
         return Ok(false);
@@ -246,7 +234,8 @@ fn end(
     for &id in ids {
         let Some(mut lease) = batch.read::<Lease>(&keys::lease(id))?.filter(|lease| !lease.is_live()) else { continue };
         if let (Some(Sharing::Ending(.., ending)), None) = (&lease.sharing, ended_at) {
-            let mut ranges = adopters_of((id, &lease), own_end, |from, to| first_pair(batch, from, to))?;
+            let marks = &batch.state.partition.lease_marks;
+            let mut ranges = adopters_of((id, &lease), marks, own_end, |from, to| first_pair(batch, from, to))?;
             // A split may still move keys that this entry leaves behind.
             ranges.add((Bytes::new(), own_end.clone()));
             lease.sharing = Some(Sharing::Removing(batch.state.clock, ranges, ending.clone()));
@@ -287,15 +276,20 @@ fn forget(batch: &mut Batch, id: u64) -> Result<(), StoreError> {
     }
 }
 
-/// Removes the ended leases that a split has copied from the first partition.
-pub(super) fn drop_inherited(batch: &mut Batch) -> Result<(), StoreError> {
-    if !batch.state.uses_tickets() || batch.state.partition.owns_leases() || batch.state.partition.is_frozen() {
-        return Ok(());
+/// Removes the next chunk of the ended leases that a split has copied from the first partition. A lease that is only
+/// closed stays, without its `x` pair. Returns `false` if there may be more.
+pub(super) fn drop_inherited(batch: &mut Batch) -> Result<bool, StoreError> {
+    if !batch.state.uses_tickets() || batch.state.partition.owns_leases() {
+        return Ok(true);
     }
-    for (pair, _) in batch.range(keys::due_from(ENDING_MS), after_prefix(b"x"), usize::MAX)? {
-        if let Some((_, Due::Lease(id))) = keys::parse_due(&pair) {
-            forget(batch, id)?;
+    let pairs = batch.range(keys::due_from(ENDING_MS), after_prefix(b"x"), INHERITED_PER_ENTRY_MAX)?;
+    for (pair, _) in &pairs {
+        let Some((_, Due::Lease(id))) = keys::parse_due(pair) else { continue };
+        forget(batch, id)?;
+        if let Some(lease) = batch.read::<Lease>(&keys::lease(id))? {
+            unschedule_check(batch, id, &lease);
+            batch.put(keys::lease(id), &Lease { check_ms: NEVER, ..lease })?;
         }
     }
-    Ok(())
+    Ok(pairs.len() < INHERITED_PER_ENTRY_MAX)
 }

@@ -4,7 +4,7 @@
 //! out the other's keys through its own log. `crate::state::store::split` creates the child's tree.
 
 use super::batch::Batch;
-use super::write;
+use super::{shared_leases, write};
 use crate::state::error::StoreError;
 use crate::state::keys::{self, Due};
 use crate::state::records::{Partitioning, Splitting, StateRecord};
@@ -103,6 +103,11 @@ pub(crate) fn save_child_record(state: &mut StateRecord) {
         return;
     }
     let at = LogPosition { term: 0, ..last };
+    let mut lease_marks = state.partition.lease_marks.clone();
+    if state.partition.owns_leases() {
+        // The child accepts no key for an inherited lease anyway, and the parent knows where its keys have moved.
+        lease_marks.recoveries.clear();
+    }
     let mut child_record = StateRecord {
         meta: SnapshotMeta { last_applied: Some(at), membership: Some((at, splitting.members.clone())) },
         digest: 0,
@@ -113,6 +118,7 @@ pub(crate) fn save_child_record(state: &mut StateRecord) {
             sweep_from: Some(Bytes::new()),
             has_on_expiry: state.partition.has_on_expiry,
             since: state.partition.since,
+            lease_marks,
             ..Partitioning::default()
         },
         ..state.clone()
@@ -129,12 +135,16 @@ pub(super) fn end(state: &mut StateRecord, child: GroupId) {
     state.partition.splitting.take_if(|splitting| splitting.child == child);
 }
 
-/// Removes the next chunk of keys outside the range. Does nothing until the split has finished (PART-3).
+/// Removes the next chunk of inherited leases that have ended, or of keys outside the range. Does nothing until the
+/// split has finished (PART-3).
 pub(super) fn sweep(batch: &mut Batch, range: &KeyRange) -> Result<(), StoreError> {
     let partition = &batch.state.partition;
     let Some(from) = partition.sweep_from.clone().filter(|_| partition.splitting.is_none()) else {
         return Ok(());
     };
+    if !shared_leases::drop_inherited(batch)? {
+        return Ok(());
+    }
     let is_below = from < range.start;
     let (from, to) = if is_below {
         (from, Bound::Excluded(keys::current(&range.start)))

@@ -4,7 +4,7 @@ use super::range::{self, ReadPoint, current_bounds, history_bounds};
 use super::sorted::TopKeys;
 use crate::state::error::StoreError;
 use crate::state::keys::{self, HistorySpace};
-use crate::state::records::{StateRecord, Version};
+use crate::state::records::{LeaseMarks, StateRecord, Version};
 use crate::state::tree::{Pin, after_prefix};
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
@@ -33,6 +33,7 @@ pub(crate) struct ViewState {
     pub(crate) is_restoring: bool,
     /// The group's key range, or `None` if it has never taken part in a split.
     pub(crate) range: Option<KeyRange>,
+    pub(crate) lease_marks: LeaseMarks,
     /// Prefix, id and oldest revision of each retained prefix.
     retained: Vec<(Bytes, Revision, Revision)>,
 }
@@ -57,6 +58,7 @@ impl View {
             compacted: state.etcd.map_or(Revision(0), |_| state.oldest_readable()),
             is_restoring: state.extension.is_restoring(),
             range: state.partition.range.clone(),
+            lease_marks: state.partition.lease_marks.clone(),
             retained: retained.map(|it| (it.prefix.clone(), it.id, it.oldest.max(floor))).collect(),
         };
         View { pin, state }

@@ -49,6 +49,27 @@ pub(crate) enum Sharing {
     Removing(Revision, Adopters, Ending),
 }
 
+/// The events that change the meaning of a partition's earlier lease records. They are stored in the state record,
+/// because one entry cannot rewrite all leases.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LeaseMarks {
+    /// The partition's last revision before each of its recoveries, in ascending order.
+    pub(crate) recoveries: Vec<Revision>,
+    /// The revision of the first `Adopt` after the last recovery. It is higher than those of all lost entries.
+    pub(crate) resumed_at: Option<Revision>,
+    /// Leases up to this id may have keys with `on_expiry` that predate format level 5, and so have no `j` pair.
+    pub(crate) unindexed_max: u64,
+}
+
+impl LeaseMarks {
+    /// Returns the first recovery since a live lease was last shared. If there is one, the record may be outdated,
+    /// because others may have acted on lost entries (LEASE-10). The first partition may lack a `Share`, and any other
+    /// a `Release` or `Close`.
+    pub(crate) fn recovery_of(&self, lease: &Lease) -> Option<Revision> {
+        self.recoveries.iter().copied().find(|at| lease.is_live() && lease.shared_at() <= *at)
+    }
+}
+
 /// A key that the `on_expiry` puts of ending leases will write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ExpiryTarget {

@@ -8,7 +8,7 @@ mod lease;
 pub(super) mod retention;
 mod validation;
 
-pub(super) use lease::{Adopters, ExpiryTarget, Lease, Sharing};
+pub(super) use lease::{Adopters, ExpiryTarget, Lease, LeaseMarks, Sharing};
 pub(super) use validation::is_valid_record;
 
 use super::chain::Chain;
@@ -191,10 +191,9 @@ pub(super) struct Partitioning {
     pub(super) since: Revision,
     /// Whether the group has records of an abandoned restore, which the next restore has to remove first.
     pub(super) has_abandoned_restore: bool,
-    /// Whether the group was recovered during the current split, and must update its leases after it. It is encoded
-    /// only if set, from format level 5 on.
+    /// Empty below format level 5. It is encoded after the other fields, unless it is empty.
     #[serde(skip)]
-    pub(super) was_recovered_in_split: bool,
+    pub(super) lease_marks: LeaseMarks,
 }
 
 /// The state record fields of the etcd API's group, whose revisions count changes instead of following the time.
@@ -392,7 +391,9 @@ impl StateRecord {
         if self.level >= PARTITION_LEVEL {
             out[0] = VERSION_PARTITIONED;
             encode_into(&self.partition, &mut out);
-            out.extend(self.partition.was_recovered_in_split.then_some(1_u8));
+            if self.partition.lease_marks != LeaseMarks::default() {
+                encode_into(&self.partition.lease_marks, &mut out);
+            }
         }
         let record = with_checksum(out);
         let Some(etcd) = &self.etcd else { return record };
@@ -435,8 +436,8 @@ impl StateRecord {
                 ) = decode_first(body).map_err(|error| StoreError::Damaged(error.to_string()))?;
                 let partition = match head[0] {
                     VERSION_PARTITIONED => match decode_first::<Partitioning>(rest) {
-                        Ok((partition, [1])) if level >= TICKET_LEVEL => {
-                            Partitioning { was_recovered_in_split: true, ..partition }
+                        Ok((partition, marks @ [_, ..])) if level >= TICKET_LEVEL => {
+                            Partitioning { lease_marks: read(marks)?, ..partition }
                         }
                         _ => read(rest)?,
                     },

@@ -28,6 +28,7 @@ pub(crate) fn is_valid_record(key: &[u8], value: &[u8]) -> bool {
             keys::parse_changes(key).is_some() && change_list::decode_changes(value).all(|change| change.is_ok())
         }
         Some(b'd') => is_version(false),
+        Some(b'j') => key.get(1 + 8..).is_some_and(keys::is_user_key) && value.is_empty(),
         Some(b'k') => keys::parse_leased(key).is_some() && value.is_empty(),
         Some(b'l') => keys::parse_lease(key).is_some() && read::<Lease>(value).is_ok(),
         Some(b'w') => keys::is_user_key(&key[1..]) && read::<ExpiryTarget>(value).is_ok(),

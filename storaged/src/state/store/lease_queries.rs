@@ -10,7 +10,7 @@ use crate::state::replica::Replica;
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::local_query::{LeaseStatus, LocalQueryResponse};
-use mareedb_ipc::wire::stable::shared_lease::SharedLease;
+use mareedb_ipc::wire::stable::shared_lease::{RECOVERED_TTL_MS, SharedLease};
 use std::ops::Bound;
 
 /// Maximum fixed overhead of a lease or key in a response.
@@ -31,19 +31,30 @@ pub(super) fn lease(replica: &Replica, view: &View, id: u64) -> Result<LocalQuer
 }
 
 pub(super) fn leases(view: &View, from: u64, limit: usize) -> Result<LocalQueryResponse, StoreError> {
-    let mut found = Vec::new();
+    let (mut found, is_adopter) = (Vec::new(), view.state.range.as_ref().is_some_and(|range| !range.contains(b"")));
     for pair in view.pin.range(Bound::Included(keys::lease(from)), after_prefix(b"l")) {
         if found.len() >= limit {
             break;
         }
         let (key, value) = pair?;
         let id = keys::parse_lease(&key).ok_or_else(|| StoreError::Damaged("invalid lease key".into()))?;
-        let Lease { ttl_ms, unix_ms, has_expired, user: by, .. } = records::read(&value)?;
-        if has_expired.is_none() {
-            found.push(LeaseStatus { id, ttl_ms, unix_ms, by });
+        let mut lease: Lease = records::read(&value)?;
+        // LEASE-10: the leader adopts such a lease again. One without keys can wait until a write needs it.
+        if is_adopter && view.state.lease_marks.recovery_of(&lease).is_some() {
+            let attached = keys::leased(id, b"");
+            if first_pair(view, attached.clone(), after_prefix(&attached))?.is_some() {
+                lease.ttl_ms = RECOVERED_TTL_MS;
+            }
+        }
+        if lease.has_expired.is_none() {
+            found.push(LeaseStatus { id, ttl_ms: lease.ttl_ms, unix_ms: lease.unix_ms, by: lease.user });
         }
     }
     Ok(LocalQueryResponse::Leases(found))
+}
+
+fn first_pair(view: &View, from: Vec<u8>, to: Bound<Vec<u8>>) -> Result<Option<Vec<u8>>, StoreError> {
+    Ok(view.pin.range(Bound::Included(from), to).next().transpose()?.map(|(key, _)| key))
 }
 
 /// Returns a lease's keys in this partition, starting at `from`.
@@ -102,8 +113,8 @@ pub(super) fn shared_lease(view: &View, id: u64) -> Result<Option<SharedLease>, 
         _ => None,
     };
     let first_end = view.state.range.as_ref().map(|range| range.end.clone()).unwrap_or_default();
-    let first_pair = |from, to| Ok(view.pin.range(Bound::Included(from), to).next().transpose()?.map(|(key, _)| key));
-    let adopters = adopters_of((id, &lease), &first_end, first_pair)?.0;
+    let adopters =
+        adopters_of((id, &lease), &view.state.lease_marks, &first_end, |from, to| first_pair(view, from, to))?.0;
     Ok(Some(SharedLease { id, first_end, adopters, ending }))
 }
 

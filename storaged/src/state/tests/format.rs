@@ -3,8 +3,8 @@
 use super::super::chain::Chain;
 use super::*;
 use crate::state::records::{
-    Extension, IdempotencyRecord, Lease, Partitioning, Restore, Retained, Session, Splitting, StateRecord, Version,
-    read,
+    Extension, IdempotencyRecord, Lease, LeaseMarks, Partitioning, Restore, Retained, Session, Splitting, StateRecord,
+    Version, read,
 };
 use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::encode;
@@ -176,7 +176,7 @@ fn state_record_encoding_is_stable() {
         has_on_expiry: true,
         since: Revision(7),
         has_abandoned_restore: true,
-        was_recovered_in_split: false,
+        lease_marks: LeaseMarks::default(),
     };
     const LEVEL_AT: usize = 31;
     (bytes[0], bytes[LEVEL_AT]) = (9, 4);
@@ -185,6 +185,13 @@ fn state_record_encoding_is_stable() {
     bytes[1..5].copy_from_slice(&sum.to_le_bytes());
     assert_eq!(state.encode(), bytes);
     assert_eq!(StateRecord::decode(&bytes).unwrap(), state);
+
+    let mut marked = StateRecord { level: 5, ..state.clone() };
+    let unmarked = marked.encode();
+    marked.partition.lease_marks =
+        LeaseMarks { recoveries: vec![Revision(2), Revision(3)], resumed_at: Some(Revision(4)), unindexed_max: 1 };
+    assert_eq!(marked.encode()[5..], [&unmarked[5..], &hex("02 02 03  01 04  01")[..]].concat());
+    assert_eq!(StateRecord::decode(&marked.encode()).unwrap(), marked);
 
     state.etcd =
         Some(crate::state::records::EtcdState { hybrid: Revision(300), compacted: Some(Revision(1)), resumed_ms: 0 });

@@ -12,7 +12,7 @@ use mareedb_ipc::wire::stable::forwarded::{Query, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::stable::partition::Split;
-use mareedb_ipc::wire::stable::shared_lease::{Ending, LeaseStep, SharedLease};
+use mareedb_ipc::wire::stable::shared_lease::{Ending, LeaseStep, RECOVERED_TTL_MS, SharedLease};
 use mareedb_ipc::wire::stable::ticket::{Ticket, ticket_after};
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision, decode};
 use std::ops::Bound;
@@ -120,6 +120,22 @@ impl Node {
     fn share(&mut self, lease: u64) -> LeaseStep {
         let shared_at = self.step(PARENT, LeaseStep::Share { lease, range: ("m".into(), Bytes::new()) }).unwrap();
         LeaseStep::Adopt { lease, shared_at }
+    }
+
+    /// Makes a recovered partition adopt a lease, which takes two attempts the first time.
+    fn adopt_again(&mut self, group: GroupId, lease: u64) {
+        let attempt = |_| {
+            let adopt = self.share(lease);
+            self.step(group, adopt)
+        };
+        (0..2).find_map(attempt).unwrap();
+    }
+
+    /// Returns the leases that a partition's leader must adopt again.
+    fn recovered(&self, group: GroupId) -> Vec<u64> {
+        let listed = self.query(group, LocalQueryKind::Leases { from: 0, limit: 10 });
+        let LocalQueryResponse::Leases(listed) = listed else { panic!("{listed:?}") };
+        listed.iter().filter(|it| it.ttl_ms == RECOVERED_TTL_MS).map(|it| it.id).collect()
     }
 
     /// Grants a lease that the child adopts.
@@ -359,6 +375,38 @@ fn lease_9_holds_for_an_unshared_lease_that_needs_several_entries() {
 }
 
 #[test]
+fn closing_a_lease_reads_only_its_keys_with_on_expiry() {
+    let mut node = Node::at_level(LEVEL);
+    node.split();
+    let lease = node.grant_shared(1_000);
+    assert!(node.attach("x", lease, Some("target")) && node.attach("y", lease, None));
+    // An entry that reads this version fails.
+    node.store.replica(CHILD).unwrap().tree().write([(b"dy".to_vec(), Some("?".into()))]).publish();
+    node.step(CHILD, LeaseStep::Close { leases: vec![lease] }).unwrap();
+    assert_eq!(node.pairs(CHILD, b"w"), 1);
+}
+
+#[test]
+fn lease_9_holds_for_keys_that_were_attached_below_format_level_5() {
+    let mut node = Node::at_level(4);
+    node.split();
+    // The first partition's clock may be ahead of the adopter's.
+    let leases = vec![1, Revision::from_unix_ms(60_000).0];
+    for (lease, key, target) in [(leases[0], "x", "n"), (leases[1], "y", "o")] {
+        node.write(CHILD, Op::AdoptLease { lease }).unwrap();
+        assert!(node.attach(key, lease, Some(target)));
+    }
+    assert_eq!(node.pairs(CHILD, b"j"), 0, "level 4 has no such keyspace");
+    node.apply(CHILD, None, &Command::Raise { level: LEVEL });
+    node.split_at(CHILD, "mm", THIRD);
+    let closed_at = node.step(THIRD, LeaseStep::Close { leases: leases.clone() });
+    node.write(THIRD, Op::DeleteRange { start: "n".into(), end: "p".into(), in_parts: false });
+    node.step(THIRD, LeaseStep::End { leases, has_expired: true, ended_at: closed_at }).unwrap();
+    assert_eq!(["n", "o", "x", "y"].map(|key| node.get(key).is_some()), [false; 4], "LEASE-9");
+    node.store.verify_pairs(THIRD).unwrap();
+}
+
+#[test]
 fn lease_10_a_range_stays_an_adopter_while_it_has_a_key_or_may_get_one() {
     let mut node = Node::at_level(4);
     let unrecorded = node.write(PARENT, Op::Grant { ttl_ms: 600_000 }).unwrap().0.0;
@@ -404,22 +452,73 @@ fn lease_10_a_recovered_adopter_must_adopt_its_leases_again() {
     node.step(PARENT, LeaseStep::Narrow { leases: leases.into(), range, released_at }).unwrap();
     node.apply(CHILD, None, &RECOVERY);
     assert_eq!(leases.map(|lease| node.attach("z", lease, None)), [false; 3], "LEASE-10");
-    let listed = node.query(CHILD, LocalQueryKind::Leases { from: 0, limit: 3 });
-    let LocalQueryResponse::Leases(listed) = listed else { panic!("{listed:?}") };
-    assert_eq!(Vec::from_iter(listed.iter().map(|it| (it.id, it.ttl_ms))), [(live, u64::MAX), (ended, u64::MAX)]);
-    let adopt = node.share(live);
-    node.step(CHILD, adopt).unwrap();
-    assert!(node.attach("z", live, None));
+    assert_eq!(node.recovered(CHILD), [live, ended]);
+    node.adopt_again(CHILD, live);
+    assert!(node.attach("z", live, Some("up to date")));
+    assert_eq!(node.recovered(CHILD), [ended]);
+    node.write(CHILD, put("up to date", "v"));
 
     assert_eq!(node.write(PARENT, Op::Revoke { lease: ended }).unwrap().1, OpResult::Expire { more: false });
     node.write(CHILD, put("primary", "successor"));
     node.apply(CHILD, None, &RECOVERY);
-    node.write(CHILD, Op::ExpireLeases { leases: vec![ended] });
+    assert!(!node.attach("n", live, None), "LEASE-10");
+    // Each lease was still live at the first recovery after its adoption.
+    node.write(CHILD, Op::ExpireLeases { leases: vec![live, ended] });
     node.write(CHILD, Op::ExpireDue);
-    let values = ["primary", "status", "x"].map(|key| node.get(key));
-    assert_eq!(values, [Some("successor".into()), Some("expired".into()), None], "LEASE-9");
-    assert_eq!(node.pairs(CHILD, b"w"), 0);
+    let values = ["primary", "status", "up to date"].map(|key| node.get(key).unwrap());
+    assert_eq!(values, ["successor", "expired", "expired"], "LEASE-9");
+    assert_eq!([b"j", b"k", b"w"].map(|space| node.pairs(CHILD, space)), [0; 3]);
     node.assert_consistent();
+}
+
+#[test]
+fn a_recovery_rewrites_no_lease() {
+    let mut node = Node::at_level(LEVEL);
+    node.split();
+    let [_unused, lease] = [(); 2].map(|()| node.grant_shared(600_000));
+    assert!(node.attach("x", lease, None));
+    for group in [PARENT, CHILD] {
+        let leases = |node: &Node| {
+            let (pin, _) = node.store.replica(group).unwrap().pin();
+            Vec::from_iter(pin.range(Bound::Included(b"l".to_vec()), after_prefix(b"l")).map(Result::unwrap))
+        };
+        let before = leases(&node);
+        node.apply(group, None, &RECOVERY);
+        assert_eq!(leases(&node), before);
+    }
+}
+
+#[test]
+fn lease_8_an_adoption_that_is_delayed_across_a_recovery_does_not_revive_a_lease() {
+    let mut node = Node::at_level(LEVEL);
+    node.split();
+    for _ in 0..2 {
+        let (lease, other) = (node.grant(), node.grant());
+        let delayed = node.share(lease);
+        // Only the lost replicas have closed the lease.
+        node.write(PARENT, Op::Revoke { lease });
+        node.step(PARENT, end(lease, None)).unwrap();
+        node.apply(CHILD, None, &RECOVERY);
+        for _ in 0..2 {
+            assert!(node.step(CHILD, delayed.clone()).is_none() && !node.attach("x", lease, None), "LEASE-8");
+            node.adopt_again(CHILD, other);
+        }
+    }
+}
+
+#[test]
+fn lease_10_both_halves_of_a_recovered_adopter_must_adopt_its_leases_again() {
+    let mut node = Node::at_level(LEVEL);
+    node.split();
+    let lease = node.grant_shared(600_000);
+    assert!(node.attach("n", lease, None) && node.attach("x", lease, None));
+    node.apply(CHILD, None, &RECOVERY);
+    node.split_at(CHILD, "t", THIRD);
+    for (group, key) in [(CHILD, "o"), (THIRD, "y")] {
+        assert!(node.recovered(group) == [lease] && !node.attach(key, lease, None), "LEASE-10");
+        node.adopt_again(group, lease);
+        assert!(node.recovered(group).is_empty() && node.attach(key, lease, None));
+    }
 }
 
 #[test]
@@ -430,8 +529,7 @@ fn lease_10_a_recovered_first_partition_assumes_that_all_others_are_adopters() {
     let (split, ticket) = (Split { at: "f".into(), child: THIRD, members: "m".into() }, node.ticket());
     node.apply(PARENT, ticket, &Command::BeginSplit(Box::new(split)));
     node.apply(PARENT, None, &RECOVERY);
-    assert_eq!(node.adopters(lease), [], "PART-2");
-    // A snapshot preserves the postponed change.
+    // A snapshot preserves the recovery.
     let mut other = Node::at_level(LEVEL);
     copy(&node.store, &other.store, PARENT);
     for node in [&mut node, &mut other] {
@@ -445,6 +543,10 @@ fn lease_10_a_recovered_first_partition_assumes_that_all_others_are_adopters() {
         node.step(PARENT, narrow).unwrap();
         assert_eq!(node.adopters(lease), [("f".into(), end.into())], "LEASE-10");
     }
+    let later = node.grant();
+    assert_eq!(node.adopters(later), []);
+    node.apply(PARENT, None, &RECOVERY);
+    assert_eq!([lease, later].map(|id| node.adopters(id)), [(); 2].map(|()| [("f".into(), Bytes::new())]), "LEASE-10");
 }
 
 #[test]
@@ -462,9 +564,29 @@ fn lease_11_the_first_partition_knows_an_ended_lease_until_its_keys_are_gone() {
     let ending = node.shared(LocalQueryKind::EndingLeases { from: 0 }).remove(0);
     assert_eq!((ending.has_ended(), ending.adopters), (true, vec![Default::default()]));
     assert_eq!(node.query(PARENT, LocalQueryKind::Lease { id: lease }), LocalQueryResponse::Lease(None));
+    node.step(PARENT, forget);
+    assert_eq!([b"l", b"x"].map(|space| node.pairs(PARENT, space)), [0; 2]);
+}
 
+#[test]
+fn a_sweep_drops_the_ended_leases_of_the_first_partition_in_pages() {
+    let mut node = Node::at_level(LEVEL);
+    node.split();
+    let leases = [(); 5].map(|()| node.grant_shared(1_000));
+    node.expire_after(PARENT, 2_000);
+    // The first two leases are only closed.
+    node.step(PARENT, LeaseStep::End { leases: leases[2..].into(), has_expired: true, ended_at: None }).unwrap();
     node.split_at(PARENT, "f", THIRD);
     node.apply(THIRD, None, &Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules: Rules::default() });
-    node.step(PARENT, forget);
-    assert_eq!([PARENT, THIRD].map(|group| node.pairs(group, b"l") + node.pairs(group, b"x")), [0; 2]);
+    for expected in [[5, 5], [5, 3], [3, 1], [2, 0]] {
+        assert_eq!([b"l", b"x"].map(|space| node.pairs(THIRD, space)), expected);
+        let is_sweeping = node.store.partitions().iter().any(|it| it.group == THIRD && it.is_sweeping);
+        assert!(is_sweeping || expected[1] == 0);
+        node.apply(PARENT, None, &Command::Sweep);
+        node.apply(THIRD, None, &Command::Sweep);
+    }
+    assert_eq!(node.shared(LocalQueryKind::EndingLeases { from: 0 }).len(), 5, "LEASE-11");
+    node.write(THIRD, Op::ExpireLeases { leases: leases.into() });
+    node.expire_after(THIRD, 11_000);
+    assert_eq!([b"l", b"x"].map(|space| node.pairs(THIRD, space)), [0; 2]);
 }

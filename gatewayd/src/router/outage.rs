@@ -67,6 +67,12 @@ impl Router {
         })
     }
 
+    /// Whether a group has no leader, or one that has lost its majority.
+    pub(super) fn is_down(&self, group: GroupId) -> bool {
+        self.view()
+            .is_some_and(|view| view.group(group).is_none_or(|it| it.leader.is_none() || lacks_majority(&view, it)))
+    }
+
     /// Runs `work`, but returns `None` as soon as `[start, end)` has an [outage](Router::has_outage).
     pub(crate) async fn unless_outage<T>(&self, start: &[u8], end: &[u8], work: impl Future<Output = T>) -> Option<T> {
         self.unless(|| self.has_outage(start, end), work).await

@@ -369,7 +369,7 @@ impl Router {
 
     /// Reads locally within `limit` if the replica is known to be at most `max_age` old. Returns `None` if the leader
     /// must be contacted.
-    async fn read_if_fresh(
+    pub(super) async fn read_if_fresh(
         &self,
         trace: &Trace<'_>,
         read: &ReadRequest,
@@ -414,7 +414,20 @@ impl Router {
         if group != FIRST_DATA_GROUP && self.read_indexes.known.since(group, recent_us).is_none() {
             self.refresh_index(group);
         }
-        let started_us = self.read_indexes.known.last_upto(group, applied_index)?;
+        self.age_since(self.read_indexes.known.last_upto(group, applied_index)?)
+    }
+
+    /// Returns the [age](Router::age) of the replica that served a read of `key`, unless the read was linearizable.
+    pub(crate) fn age_of_read(&self, freshness: Freshness, key: &[u8], response: &ReadResponse) -> Option<Duration> {
+        if freshness == Freshness::Linearizable {
+            return None;
+        }
+        self.age(self.view()?.partition_of(key)?.id, response.applied_index)
+    }
+
+    /// Returns the time since `started_us`, or `None` if this node has been paused since then (LIN-4).
+    pub(super) fn age_since(&self, started_us: u64) -> Option<Duration> {
+        let now_us = self.pauses.check();
         (started_us >= self.pauses.last_end_us()).then(|| Duration::from_micros(now_us.saturating_sub(started_us)))
     }
 

@@ -23,7 +23,13 @@ impl Router {
         deadline: Instant,
     ) -> Result<ReplicaResult, AttemptError> {
         // Closing costs no more than a read index. Other reads first try to do without a leader.
-        if freshness != Freshness::Linearizable || revision > self.highest_ticket() {
+        if let Some(max_age) = freshness.max_age()
+            && self.last_closed(read.group).is_some_and(|closed| closed.revision >= revision)
+        {
+            if let Some(response) = self.read_if_fresh(trace, &read, max_age, read_timeout(&read.query)).await {
+                return Ok(Ok(Ok(response)));
+            }
+        } else if freshness != Freshness::Linearizable || revision > self.highest_ticket() {
             match self.read_replica(trace, read.clone(), freshness, awaits_revision, deadline).await {
                 Ok(result) if is_future(&result) => {
                     // Give up early enough for the client to get the reason.
@@ -32,8 +38,6 @@ impl Router {
                         return Ok(result);
                     }
                 }
-                // A read with bounded staleness has tried the leader, which a closed revision does not need.
-                Err(_) if self.last_closed(read.group).is_some_and(|closed| closed.revision >= revision) => {}
                 result => return result,
             }
         }
@@ -66,8 +70,12 @@ impl Router {
         read: &ReadRequest,
         deadline: Instant,
     ) -> Result<ReplicaResult, AttemptError> {
-        if self.has_local_replica(read.group) && !self.lacks_data_of(read.group) && !self.read_indexes.is_paused() {
-            let result = self.read_applied(trace, read, read.min_index, APPLY_WAIT, read_timeout(&read.query)).await;
+        let (group, is_down) = (read.group, self.is_down(read.group));
+        if self.has_local_replica(group) && !self.lacks_data_of(group) && (is_down || !self.read_indexes.is_paused()) {
+            // If no other node can serve the read, a busy reader gets more time.
+            let limit = read_timeout(&read.query);
+            let wait = if is_down { limit } else { APPLY_WAIT };
+            let result = self.read_applied(trace, read, read.min_index, wait, limit).await;
             if matches!(result, Ok(_) | Err(ReadError::FutureRevision { .. })) {
                 return Ok(Ok(result));
             }

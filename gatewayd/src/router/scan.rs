@@ -5,28 +5,27 @@ use crate::auth::{Caller, ReadConsistency};
 use crate::limits::admission::Kind;
 use crate::limits::responses::{ResponseKind, no_capacity};
 use bytes::Bytes;
-use mareedb_api::ApiError;
+use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::selector::item_bytes;
 use mareedb_ipc::wire::stable::command::{Item, Order};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadResponse, Sorted};
 use std::cmp::Ordering;
-use tokio::time::Instant;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+/// Time allowed for a new snapshot before a read with bounded staleness settles for an earlier one.
+const SNAPSHOT_WAIT: Duration = Duration::from_millis(200);
 
 /// A page of a range.
 #[derive(Debug)]
-pub(crate) enum RangePage {
-    /// All items are as of the page's revision.
-    Snapshot(ReadResponse),
-    /// Each replica returned its own state. The revision is the oldest of theirs, so a watch from it misses nothing.
-    Mixed(ReadResponse),
-}
-
-impl RangePage {
-    fn revision(&self) -> Revision {
-        let (RangePage::Snapshot(page) | RangePage::Mixed(page)) = self;
-        page.revision
-    }
+pub(crate) struct RangePage {
+    pub(crate) response: ReadResponse,
+    /// Whether each replica returned its own state instead of a common snapshot. The revision is then the oldest of
+    /// theirs, so a watch from it misses nothing.
+    pub(crate) is_mixed: bool,
+    /// An upper bound on the staleness of the page, if known.
+    pub(crate) age: Option<Duration>,
 }
 
 impl Router {
@@ -48,43 +47,61 @@ impl Router {
         };
         let found = match found {
             Err(error) if is_outdated(&error) => Box::pin(self.scan(&query, freshness, deadline)).await,
-            found => found.map(RangePage::Snapshot),
+            found => found.map(|response| {
+                let age = self.age_of_read(freshness, start, &response);
+                RangePage { response, is_mixed: false, age }
+            }),
         };
-        permit.finish_read(&query, found, |page| page.revision().0, deadline).await
+        permit.finish_read(&query, found, |page| page.response.revision.0, deadline).await
     }
 
     /// Reads a range in a split cluster. All partitions are read at one revision, so this page and the following ones
-    /// form a consistent snapshot. That requires leaders, so the read is linearizable even if the client allowed stale
-    /// data. Only if a group has lost its majority does a stale read return the latest state of each replica.
+    /// form a consistent snapshot. A new snapshot requires leaders. Without them, a read with bounded staleness uses an
+    /// earlier snapshot, and a stale read returns the latest state of each replica.
     async fn scan(
         &self,
         query: &Authorized<Query>,
         freshness: Freshness,
         deadline: Instant,
     ) -> Result<RangePage, ApiError> {
-        let scan = query.as_sorted().ok_or_else(outdated)?;
+        let scan = &query.as_sorted().ok_or_else(outdated)?;
         // The state at a revision is the same on all replicas, so only one that has not reached it needs its leader.
-        if freshness == Freshness::Stale && scan.revision.is_some() && self.uses_tickets() && !self.lacks_data() {
-            return self.scan_at(query, &scan, (scan.revision, freshness), deadline).await.map(RangePage::Snapshot);
+        if freshness != Freshness::Linearizable && scan.revision.is_some() && self.uses_tickets() && !self.lacks_data()
+        {
+            return self.scan_at(query, scan, (scan.revision, freshness), deadline).await;
         }
-        let ranges = [(scan.start.clone(), scan.end.clone())];
-        let snapshot = async {
+        let ranges = &[(scan.start.clone(), scan.end.clone())];
+        let snapshot = || async move {
+            let started_us = self.pauses.check();
             let revision = match scan.revision {
                 Some(revision) => revision,
-                None => self.scan_revision(&ranges, deadline).await?,
+                None => self.scan_revision(ranges, deadline).await?,
             };
-            let page = self.scan_at(query, &scan, (Some(revision), Freshness::Linearizable), deadline).await?;
-            Ok(RangePage::Snapshot(page))
+            let page = self.scan_at(query, scan, (Some(revision), Freshness::Linearizable), deadline).await?;
+            Ok::<_, ApiError>(RangePage { age: self.age_since(started_us), ..page })
         };
-        if freshness != Freshness::Stale {
-            return snapshot.await;
+        if freshness == Freshness::Stale {
+            if let Some(result) = self.unless_majority_lost(ranges, snapshot()).await {
+                return result;
+            }
+            let oldest = self.clocks(ranges, ReadConsistency::Local, deadline).await?.into_iter().min();
+            let mut page = self.scan_at(query, scan, (scan.revision, freshness), deadline).await?;
+            page.response.revision = scan.revision.or(oldest).unwrap_or_default();
+            return Ok(RangePage { is_mixed: true, ..page });
         }
-        if let Some(result) = self.unless_majority_lost(&ranges, snapshot).await {
-            return result;
+        // PART-6: replicas that are each fresh enough could still show a write without an earlier one.
+        let max_age = freshness.max_age().filter(|_| scan.revision.is_none());
+        if let Some((revision, requested_us)) = max_age.and_then(|max_age| self.recently_closed(ranges, max_age)) {
+            let wait = SNAPSHOT_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+            if let Ok(Some(Ok(page))) = timeout(wait, self.unless_majority_lost(ranges, snapshot())).await {
+                return Ok(page);
+            }
+            match self.scan_at(query, scan, (Some(revision), freshness), deadline).await {
+                Err(error) if error.code == ErrorCode::RevisionCompacted => {}
+                result => return result.map(|page| RangePage { age: self.age_since(requested_us), ..page }),
+            }
         }
-        let oldest = self.clocks(&ranges, ReadConsistency::Local, deadline).await?.into_iter().min();
-        let page = self.scan_at(query, &scan, (scan.revision, freshness), deadline).await?;
-        Ok(RangePage::Mixed(ReadResponse { revision: scan.revision.or(oldest).unwrap_or_default(), ..page }))
+        snapshot().await.map_err(|error| freshness.final_error(error))
     }
 
     /// Returns a revision that covers all acknowledged writes. A ticket is closed only in the partitions that a page
@@ -108,7 +125,7 @@ impl Router {
         scan: &Sorted,
         at: (Option<Revision>, Freshness),
         deadline: Instant,
-    ) -> Result<ReadResponse, ApiError> {
+    ) -> Result<RangePage, ApiError> {
         loop {
             match self.try_scan(query, scan, at, deadline).await {
                 Err(error) if is_outdated(&error) && Instant::now() < deadline => {
@@ -125,7 +142,7 @@ impl Router {
         scan: &Sorted,
         (at, freshness): (Option<Revision>, Freshness),
         deadline: Instant,
-    ) -> Result<ReadResponse, ApiError> {
+    ) -> Result<RangePage, ApiError> {
         let mut partitions = self.partitions(&scan.start, &scan.end);
         if scan.order == Order::KeyDescending {
             partitions.reverse();
@@ -134,6 +151,7 @@ impl Router {
         let revision = at.unwrap_or_default();
         let mut all =
             ReadResponse { items: Vec::new(), elections: Vec::new(), more: false, revision, applied_index: 0 };
+        let mut age = Some(Duration::ZERO);
         for partition in partitions {
             // Reading one item beyond a full page reveals whether there are more.
             let taken = if is_by_key { u32::try_from(all.items.len()).unwrap_or(u32::MAX) } else { 0 };
@@ -145,12 +163,14 @@ impl Router {
             let reserve =
                 |bytes| ResponseKind::Read.reserve_for_client(&self.response_bytes, bytes).ok_or_else(no_capacity);
             let _capacity = all.items.iter().map(item_bytes).reduce(usize::saturating_add).map(reserve).transpose()?;
-            merge(scan, &mut all, self.read_partition(Kind::Other, &start, &query, freshness, deadline).await?);
+            let page = self.read_partition(Kind::Other, &start, &query, freshness, deadline).await?;
+            age = age.zip(self.age_of_read(freshness, &start, &page)).map(|(a, b)| a.max(b));
+            merge(scan, &mut all, page);
             if is_by_key && all.more {
                 break;
             }
         }
-        Ok(all)
+        Ok(RangePage { response: all, is_mixed: false, age })
     }
 }
 

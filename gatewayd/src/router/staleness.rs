@@ -35,6 +35,16 @@ impl Freshness {
         }
     }
 
+    /// Returns the age that a response reports, given the known `age` of its data. A linearizable read reports none.
+    pub(crate) fn age_ms(self, age: Option<Duration>) -> Option<u64> {
+        let age = match self {
+            Freshness::Linearizable => return None,
+            Freshness::AtMost(limit) => age.map_or(limit, |age| age.min(limit)),
+            Freshness::Stale => age?,
+        };
+        u64::try_from(age.as_micros().div_ceil(1000)).ok()
+    }
+
     /// Returns the error for a read that no node could serve before its deadline.
     pub(super) fn final_error(self, error: ApiError) -> ApiError {
         if self.max_age().is_none() || error.code != ErrorCode::NoQuorum {

@@ -427,8 +427,7 @@ async fn read_page(node: &mut TestNode, needed: Duration) -> (Result<u64, ApiErr
     let (mut open, mut call_count) = (Vec::new(), 0);
     loop {
         if let std::task::Poll::Ready(response) = futures::poll!(read.as_mut()) {
-            let index = |(RangePage::Snapshot(page) | RangePage::Mixed(page))| page.applied_index;
-            return (response.map(index), call_count);
+            return (response.map(|page| page.response.applied_index), call_count);
         }
         node.pump.turn().unwrap();
         while let Some((SentReadCall { call, .. }, end)) = calls.try_recv().unwrap() {

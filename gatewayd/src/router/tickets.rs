@@ -5,12 +5,11 @@ use super::outage::LeaderWait;
 use super::{AttemptError, Leader, PartitionRef, Router};
 use crate::auth::ReadConsistency;
 use crate::peer::frame::{Call, Reply};
-use crate::view::lacks_majority;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
-use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, META_GROUP, Revision, era};
+use mareedb_ipc::world::uptime_us;
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use std::pin::pin;
@@ -27,9 +26,10 @@ pub(super) struct Tickets {
     /// The highest ticket that it has received, or a revision that came from a later one. Only revisions up to this one
     /// may be closed, because all future tickets exceed it.
     highest: AtomicU64,
-    /// The highest closed revision of each partition, and the partition's era. A recovery reuses log indexes, so an
-    /// entry is ignored once the era has changed.
-    closed: Mutex<HashMap<GroupId, (u64, Closed)>>,
+    /// The time at which the latest ticket was requested. `highest` covers all writes that were acknowledged by then.
+    requested_us: AtomicU64,
+    /// The highest closed revision of each partition.
+    closed: Mutex<HashMap<GroupId, KnownClosed>>,
     /// The partitions that are known to have reached the format level of tickets.
     raised: Mutex<HashSet<GroupId>>,
 }
@@ -39,6 +39,15 @@ pub(super) struct Tickets {
 pub(crate) struct Closed {
     pub(crate) revision: Revision,
     pub(crate) index: u64,
+}
+
+#[derive(Clone, Copy)]
+struct KnownClosed {
+    closed: Closed,
+    /// The partition's era. A recovery reuses log indexes, so the entry is ignored once the era has changed.
+    era: u64,
+    /// The revision covers the writes to all partitions that were acknowledged by this time (LIN-4).
+    requested_us: u64,
 }
 
 /// How a ticket relates to the time.
@@ -72,8 +81,11 @@ impl Router {
             ticket.await.map_err(|failure| leader_wait.limit(META_GROUP, failure))
         };
         let timed_out = ApiError::new(ErrorCode::NoQuorum, "the leader of the meta group did not respond in time");
+        let requested_us = uptime_us();
         let ticket = self.retry(attempt, timed_out, deadline).await?;
         self.tickets.highest.fetch_max(ticket.0, Ordering::Relaxed);
+        // Pairs with the acquire in `try_close`, which must not see this time together with an earlier ticket.
+        self.tickets.requested_us.fetch_max(requested_us, Ordering::Release);
         self.observe_revision(ticket);
         Ok(ticket)
     }
@@ -103,10 +115,7 @@ impl Router {
     /// Returns whether all future tickets are known to exceed `revision`. While the meta group is unavailable, this
     /// node's replicas may show that, because a partition that uses tickets stays below the next one (PART-6).
     async fn has_ticket_for(&self, revision: Revision, deadline: Instant) -> bool {
-        let is_down = |view: &ClusterView| {
-            view.group(META_GROUP).is_none_or(|it| it.leader.is_none() || lacks_majority(view, it))
-        };
-        if revision > self.highest_ticket() && self.view().is_some_and(|view| is_down(&view)) {
+        if revision > self.highest_ticket() && self.is_down(META_GROUP) {
             let until = deadline.min(Instant::now() + SEARCH_TIMEOUT);
             for partition in self.partitions(b"", b"") {
                 if self.has_local_replica(partition.group)
@@ -167,10 +176,23 @@ impl Router {
         Some(era(self.view()?.group(group)?.term))
     }
 
+    fn known_closed(&self, group: GroupId) -> Option<KnownClosed> {
+        let known = *self.tickets.closed.lock().get(&group)?;
+        (self.era_of(group) == Some(known.era)).then_some(known)
+    }
+
     /// Returns the highest revision that this node knows to be closed in a partition.
     pub(crate) fn last_closed(&self, group: GroupId) -> Option<Closed> {
-        let (era, closed) = *self.tickets.closed.lock().get(&group)?;
-        (self.era_of(group) == Some(era)).then_some(closed)
+        Some(self.known_closed(group)?.closed)
+    }
+
+    /// Returns a revision that covers all writes acknowledged more than `max_age` ago, and the time up to which it
+    /// covers them. It is closed in each partition of these ranges in which this node has closed any such revision.
+    pub(super) fn recently_closed(&self, ranges: &[(Bytes, Bytes)], max_age: Duration) -> Option<(Revision, u64)> {
+        let known = self.partitions_of(ranges).into_iter().filter_map(|partition| self.known_closed(partition.group));
+        let is_recent =
+            |it: &KnownClosed| it.requested_us > 0 && self.age_since(it.requested_us).is_some_and(|age| age <= max_age);
+        known.filter(is_recent).map(|it| (it.closed.revision, it.requested_us)).min()
     }
 
     /// Closes at least `revision`, which must have been issued, in a partition.
@@ -199,6 +221,8 @@ impl Router {
         if let Some(closed) = self.last_closed(group).filter(|closed| closed.revision >= revision) {
             return Ok(closed);
         }
+        // Pairs with the release in `take_ticket`.
+        let (requested_us, started_us) = (self.tickets.requested_us.load(Ordering::Acquire), uptime_us());
         let (era, leader, revision) = (self.era_of(group), self.leader_of(group)?, self.highest_ticket());
         let response = pin!(async {
             match &leader {
@@ -210,10 +234,12 @@ impl Router {
             }
         });
         let index = self.unless_leader_changes(group, &leader, response).await?.map_err(consensus_error)?;
+        // It is also a read index, and so bounds the age of the local replica.
+        self.read_indexes.known.add(group, started_us, index);
         let (closed, mut all) = (Closed { revision, index }, self.tickets.closed.lock());
         let era = era.unwrap_or_default();
-        if all.get(&group).is_none_or(|(known_era, known)| *known_era != era || known.revision < revision) {
-            all.insert(group, (era, closed));
+        if all.get(&group).is_none_or(|known| known.era != era || known.closed.revision < revision) {
+            all.insert(group, KnownClosed { closed, era, requested_us });
         }
         Ok(closed)
     }
@@ -241,6 +267,30 @@ mod tests {
             node.consensus_sends(&FromConsensus::View(Box::new(view.clone())));
             assert_eq!(router.last_closed(group), expected);
         }
+    }
+
+    #[tokio::test]
+    async fn lin_4_a_closed_revision_is_as_old_as_the_request_for_its_ticket() {
+        let mut node = TestNode::new(Config::default());
+        node.consensus_sends(&FromConsensus::View(Box::new(split_view())));
+        let (router, all, hour) = (node.router.clone(), [Default::default()], Duration::from_secs(3_600));
+        let close_twice = async {
+            let first = router.take_ticket(TicketTime::Any, later()).await.unwrap();
+            let received_us = uptime_us();
+            router.close(GroupId(2), first, later()).await.unwrap();
+            let second = router.take_ticket(TicketTime::Any, later()).await.unwrap();
+            router.close(GroupId(1), second, later()).await.unwrap();
+            (first, received_us)
+        };
+        let (first, received_us) = node.serve_queries(close_twice, |_, query| panic!("{query:?}")).await;
+        let known = router.known_closed(GroupId(2)).unwrap();
+        assert!(known.requested_us <= received_us);
+        // On a busy machine, the node may consider itself paused.
+        let found = router.recently_closed(&all, hour);
+        assert!(found == Some((first, known.requested_us)) || router.age_since(known.requested_us).is_none());
+        assert_eq!(router.recently_closed(&all, Duration::ZERO), None);
+        router.pauses.on_missed_pause(hour);
+        assert_eq!(router.recently_closed(&all, hour), None);
     }
 
     #[tokio::test]

@@ -1,14 +1,14 @@
 //! Tests that revisions follow real time across partitions, although the nodes' clocks differ (PART-6).
 
 use super::{are_stable, await_partitions, client_at, run_ok};
-use crate::support::{TIMEOUT, healthy, put_file, server_with_faults, test_cluster_of};
+use crate::support::{TIMEOUT, healthy, healthy_three, poll_until, put_file, server_with_faults, test_cluster_of};
 use mareedb_api::v1;
 use mareedb_client::{Client, Event, prefix};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::json_u64;
 use mareedb_testbed::tls::Protection;
 use nix::sys::signal::Signal;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 async fn list_at(client: &Client, prefix: &'static str, revision: u64) -> (u64, Vec<u64>) {
     let mut request = v1::RangeRequest { prefix: Some(prefix.into()), revision, ..Default::default() };
@@ -83,4 +83,54 @@ async fn part_6_revisions_follow_real_time_whatever_the_clocks_say() {
     written.extend(check_real_time_order(nodes).await);
     assert!(written.is_sorted(), "{written:?}");
     run_ok(&nodes[1], &["tamperlock", "verify"]);
+    let log = std::fs::read_to_string(&nodes[2].log).unwrap();
+    assert!(log.lines().any(|line| line.contains("became the leader") && line.contains("partition 2")), "{log}");
+}
+
+/// LIN-4
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn part_6_without_a_quorum_a_range_with_bounded_staleness_is_a_snapshot() {
+    let mut testbed = healthy_three().await;
+    let [node, others @ ..] = &mut testbed.cluster.nodes[..] else { unreachable!() };
+    run_ok(node, &["partition", "split", "m"]);
+    await_partitions(node, "the split", |all| all.len() == 2 && are_stable(all)).await;
+    let client = client_at(node);
+    let bounded = v1::RangeRequest { max_staleness_ms: 3_600_000, ..Default::default() };
+    let stale = v1::RangeRequest { consistency: v1::Consistency::Stale.into(), ..Default::default() };
+    let read = async |request: &v1::RangeRequest| client.next_page(&mut request.clone()).await.unwrap();
+    let write_and_apply = async |key: &'static str| {
+        client.put(key, "1").await.unwrap();
+        poll_until(async || {
+            let response = node.client().get(&format!("/v1/kv/{key}?consistency=stale")).await.unwrap();
+            (response.status == 200).then_some(()).ok_or(format!("{response:?}"))
+        })
+        .await;
+    };
+    write_and_apply("a").await;
+    write_and_apply("z").await;
+    assert_eq!(read(&bounded).await.items.len(), 2);
+    assert!(age_ms(node, "consistency=stale").await.is_some());
+    let listed = Instant::now();
+    // The node has these writes, but cannot know whether it has all earlier ones.
+    write_and_apply("b").await;
+    write_and_apply("y").await;
+    others.iter_mut().for_each(|node| node.kill9().unwrap());
+
+    let mut request = v1::RangeRequest { limit: 1, ..bounded };
+    let pages = [client.next_page(&mut request).await.unwrap(), client.next_page(&mut request).await.unwrap()];
+    assert_eq!(pages.map(|page| page.items[0].key.clone()), ["a", "z"]);
+    let elapsed_ms = u64::try_from(listed.elapsed().as_millis()).unwrap();
+    let age = age_ms(node, "max_staleness_ms=3600000").await.unwrap();
+    assert!((elapsed_ms..3_600_000).contains(&age), "{age}");
+    let rejected = node.client().get("/v1/kv?max_staleness_ms=1&timeout_ms=300").await.unwrap().json();
+    assert_eq!(rejected["code"], "NOT_READY", "{rejected}");
+    assert_eq!(read(&stale).await.items.len(), 4);
+    assert!(age_ms(node, "consistency=stale").await.is_some());
+}
+
+/// Returns the age that a range of all keys reports.
+async fn age_ms(node: &Node, query: &str) -> Option<u64> {
+    let response = node.client().get(&format!("/v1/kv?{query}")).await.unwrap();
+    assert_eq!(response.status, 200, "{response:?}");
+    Some(response.headers.get("mareedb-age-ms")?.to_str().unwrap().parse().unwrap())
 }

@@ -90,20 +90,6 @@ impl KvService {
         Ok((result.revision.0, result.results.pop()))
     }
 
-    /// Returns the staleness of a read in milliseconds, or `None` if the read is linearizable or its staleness is
-    /// unknown.
-    fn age_ms(&self, freshness: Freshness, key: &[u8], applied_index: u64) -> Option<u64> {
-        if freshness == Freshness::Linearizable {
-            return None;
-        }
-        let age = self.router.age(self.router.view()?.partition_of(key)?.id, applied_index);
-        let age = match freshness {
-            Freshness::AtMost(limit) => age.map_or(limit, |age| age.min(limit)),
-            _ => age?,
-        };
-        u64::try_from(age.as_micros().div_ceil(1000)).ok()
-    }
-
     /// Returns the effective item limit of a range in a transaction. In BFT mode all nodes use the cluster's limit,
     /// because the fingerprint covers the transaction as it is logged (BFT-11).
     fn txn_items(&self, limit: u32) -> u32 {
@@ -271,7 +257,7 @@ impl KvService {
         };
         let response = self.router.read(caller, kind, &request.key, query, freshness, deadline).await?;
         Ok(v1::GetResponse {
-            age_ms: self.age_ms(freshness, &request.key, response.applied_index),
+            age_ms: freshness.age_ms(self.router.age_of_read(freshness, &request.key, &response)),
             item: response.items.into_iter().next().map(to_item),
         })
     }

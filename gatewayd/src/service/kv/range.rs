@@ -139,10 +139,8 @@ impl KvService {
                 after,
             }))
         };
-        let (mut response, is_mixed) = match self.router.read_range(caller, &start, query, freshness, deadline).await? {
-            RangePage::Snapshot(response) => (response, false),
-            RangePage::Mixed(response) => (response, true),
-        };
+        let RangePage { mut response, is_mixed, age } =
+            self.router.read_range(caller, &start, query, freshness, deadline).await?;
         if request.correct_expiry {
             self.correct_expiry(&mut response.items, deadline).await?;
         }
@@ -152,7 +150,7 @@ impl KvService {
             next: last.map(|last| next_after(last, order)),
             items: response.items.into_iter().map(to_item).collect(),
             revision: response.revision.0,
-            age_ms: self.age_ms(freshness, &start, response.applied_index).filter(|_| !is_mixed),
+            age_ms: freshness.age_ms(age),
         })
     }
 

@@ -139,7 +139,12 @@ impl Replica {
                 started.rpc.clone(),
                 replies.clone(),
                 clock,
-                FirstEntry { node, rules: Mutex::new(rules), election_cause: election_cause.clone() },
+                FirstEntry {
+                    group: started.route.group,
+                    node,
+                    rules: Mutex::new(rules),
+                    election_cause: election_cause.clone(),
+                },
             ),
             reads: Reads::new(started.raft.clone(), started.route, started.rpc.clone(), replies),
             issuer: Issuer::default(),

@@ -395,7 +395,12 @@ mod tests {
             rpc.clone(),
             replies.clone(),
             Arc::new(HybridClock::new(500, 0)),
-            FirstEntry { node: ME, rules: Mutex::new(Some(Rules::default())), election_cause: Arc::default() },
+            FirstEntry {
+                group: follower.replica.group(),
+                node: ME,
+                rules: Mutex::new(Some(Rules::default())),
+                election_cause: Arc::default(),
+            },
         );
         let limit = rpc.command_limit();
         limit.set_members(&BTreeSet::from(["a".to_owned(), "b".to_owned()]));

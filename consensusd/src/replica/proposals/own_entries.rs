@@ -8,7 +8,7 @@ use futures::StreamExt;
 use mareedb_ipc::wire::stable::command::{Command, Outcome, Rules, SessionRef, Stamp, Txn, encode_command};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::ticket::Ticket;
-use mareedb_ipc::wire::{NodeId, RandomId, decode};
+use mareedb_ipc::wire::{GroupId, NodeId, RandomId, decode};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,6 +19,8 @@ const FIRST_ENTRY_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// The content of a leader's first entry in its term.
 pub struct FirstEntry {
+    /// The group.
+    pub group: GroupId,
     /// This node.
     pub node: NodeId,
     /// This node's settings, or `None` while they are unknown.
@@ -60,7 +62,8 @@ impl Proposals {
                 Ok(()) => {
                     *me.logged_until.lock() = from;
                     *written = term;
-                    tracing::info!(term, cause = ?me.first_entry.election_cause.cause(), "this node became the leader");
+                    let (group, cause) = (me.first_entry.group, me.first_entry.election_cause.cause());
+                    tracing::info!(%group, term, ?cause, "this node became the leader");
                     me.first_entry.election_cause.clear_campaign();
                     return true;
                 }

@@ -54,7 +54,7 @@ pub fn evaluate(
         PartitionAction::Place { group, .. } if metadata.pending_child(*group).is_some() => {
             return Ok(Decision::Wait(format!("{group} to finish its split")));
         }
-        PartitionAction::Place { group, nodes } => place(&mut next, *group, nodes)?,
+        PartitionAction::Place { group, nodes, pin } => place(&mut next, *group, nodes, *pin)?,
         PartitionAction::Unpin { group } => {
             let record = record(&mut next, *group)?;
             (record.is_leader_pinned, record.are_replicas_pinned) = (false, false);
@@ -123,7 +123,7 @@ pub fn split_error(at: &[u8], reason: SplitRejection) -> MembersError {
     }
 }
 
-fn place(metadata: &mut Metadata, group: GroupId, names: &[String]) -> Result<(), MembersError> {
+fn place(metadata: &mut Metadata, group: GroupId, names: &[String], pin: bool) -> Result<(), MembersError> {
     let nodes = names.iter().map(|name| node(metadata, name)).collect::<Result<Vec<_>, _>>()?;
     if metadata.placement.spread.is_none() || nodes.is_empty() || nodes.iter().any(|it| !metadata.nodes[it].may_vote())
     {
@@ -134,7 +134,7 @@ fn place(metadata: &mut Metadata, group: GroupId, names: &[String]) -> Result<()
     for node in nodes {
         placed.set_role(group, node, Role::Voter, &mut metadata.cluster.next_replica);
     }
-    metadata.partitions.insert(group, PartitionRecord { are_replicas_pinned: true, ..placed });
+    metadata.partitions.insert(group, PartitionRecord { are_replicas_pinned: pin, ..placed });
     Ok(())
 }
 

@@ -234,6 +234,18 @@ impl Model {
 }
 
 #[test]
+fn a_placement_pins_a_partition_only_on_request() {
+    let model = Model::new(1, 5, 1, 1_000);
+    let record = &model.metadata.partitions[&GroupId(1)];
+    let (_, spare) = model.metadata.nodes.iter().find(|(id, _)| record.on(**id).is_none()).unwrap();
+    for pin in [false, true] {
+        let action = PartitionAction::Place { group: GroupId(1), nodes: vec![spare.info.name.clone()], pin };
+        let Ok(Decision::Write(next)) = model.request(action) else { panic!("the partition was not placed") };
+        assert_eq!(next.partitions[&GroupId(1)].are_replicas_pinned, pin);
+    }
+}
+
+#[test]
 fn twenty_nodes_with_ten_terabytes_converge_with_minimal_movement() {
     let mut model = Model::new(1, 20, 1_000, 10_000_000_000);
     let member = |model: &mut Model, state| model.metadata.nodes.get_mut(&NodeId(20)).unwrap().state = state;

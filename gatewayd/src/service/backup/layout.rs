@@ -2,7 +2,7 @@
 //!
 //! The first partition starts the restore and is split while it is still empty, so all partitions inherit the restore.
 //! They stay pinned to their former nodes until the data is loaded, because the planner cannot foresee their sizes.
-//! An only partition is not left pinned, because an abandoned restore could not tell that pin from an operator's.
+//! An only partition is placed without a pin, because an abandoned restore could not tell that pin from an operator's.
 //! Callers have the backup privilege, which allows these changes only while a restore is in progress.
 
 use super::BackupService;
@@ -81,8 +81,8 @@ impl Changes<'_> {
         self.ensure(wanted, PartitionAction::Unpin { group }, |it| !it.replicas_pinned).await
     }
 
-    /// Pins a partition to its former nodes, provided that this cluster has available nodes of the same names.
-    async fn place(&mut self, wanted: &BackupPartition) -> Result<(), ApiError> {
+    /// Moves a partition to its former nodes, provided that this cluster has available nodes of the same names.
+    async fn place(&mut self, wanted: &BackupPartition, pin: bool) -> Result<(), ApiError> {
         let (router, nodes) = (&self.service.router, &wanted.voters);
         let is_available = |name: &String| {
             router.view().is_some_and(|view| view.member_named(name).is_some_and(|it| it.online && !it.draining))
@@ -93,10 +93,10 @@ impl Changes<'_> {
             // It may have inherited the pin of the second partition.
             return self.unpin(wanted).await;
         }
-        let action = PartitionAction::Place { group, nodes: nodes.clone() };
+        let action = PartitionAction::Place { group, nodes: nodes.clone(), pin };
         self.ensure(wanted, action, |it| {
             let has = |name| [&it.voters, &it.learners, &it.arriving].iter().any(|names| names.contains(name));
-            it.replicas_pinned && nodes.iter().all(|name| has(name) && !it.leaving.contains(name))
+            it.replicas_pinned == pin && nodes.iter().all(|name| has(name) && !it.leaving.contains(name))
         })
         .await
     }
@@ -117,19 +117,18 @@ impl BackupService {
         }
         let mut changes = Changes::new(self, deadline)?;
         let [second, rest @ ..] = later else {
-            changes.place(first).await?;
-            changes.unpin(first).await?;
+            changes.place(first, false).await?;
             return Ok(changes.pending);
         };
         changes.split(second).await?;
-        changes.place(first).await?;
+        changes.place(first, true).await?;
         // The others inherit this pin, so no further split has to wait for the planner's moves.
-        changes.place(second).await?;
+        changes.place(second, true).await?;
         for wanted in rest {
             changes.split(wanted).await?;
         }
         for wanted in rest {
-            changes.place(wanted).await?;
+            changes.place(wanted, true).await?;
         }
         let unsettled = changes.list.partitions.iter().filter(|it| !["serving", "asleep"].contains(&&*it.state));
         Ok(unsettled.fold(changes.pending, |pending, _| pending + 1))
@@ -158,7 +157,7 @@ impl BackupService {
             if !wanted.replicas_pinned {
                 changes.unpin(wanted).await?;
             } else if layout.len() == 1 {
-                changes.place(wanted).await?;
+                changes.place(wanted, true).await?;
             }
             if !wanted.pinned_leader.is_empty() {
                 let action = PartitionAction::Lead { group, node: wanted.pinned_leader.clone() };
@@ -207,9 +206,9 @@ impl BackupService {
         // This comes first, so that a retry of an interrupted request completes it.
         // The pin of an only partition is the operator's.
         let partitions = list(&self.router)?.partitions;
-        for pinned in partitions.iter().filter(|it| it.replicas_pinned && partitions.len() > 1) {
+        for pinned in partitions.iter().filter(|it| (it.replicas_pinned || it.leader_pinned) && partitions.len() > 1) {
             let action = PartitionAction::Unpin { group: self.router.partition_of(&pinned.start).group };
-            let is_done = |it: &PartitionStatus| it.id == pinned.id && !it.replicas_pinned;
+            let is_done = |it: &PartitionStatus| it.id == pinned.id && !it.replicas_pinned && !it.leader_pinned;
             change(&self.cluster, Caller::internal(), action, remaining_ms(deadline), is_done).await?;
         }
         let mut total = 0;

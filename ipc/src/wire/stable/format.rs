@@ -255,7 +255,7 @@ fn commands_and_operations_of_level_4() {
         (PartitionAction::Lead { group, node: "a".into() }, "02 02 0161"),
         (PartitionAction::Unpin { group }, "03 02"),
         (PartitionAction::Recover { group, lost: vec!["a".into()] }, "04 02 01 0161"),
-        (PartitionAction::Place { group, nodes: vec!["a".into()] }, "05 02 01 0161"),
+        (PartitionAction::Place { group, nodes: vec!["a".into()], pin: true }, "05 02 01 0161 01"),
     ]);
 }
 

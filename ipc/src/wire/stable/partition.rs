@@ -69,12 +69,14 @@ pub enum PartitionAction {
         /// Names of the nodes that the operator declares permanently lost.
         lost: Vec<String>,
     },
-    /// Moves all voters to the given nodes and excludes the partition from automatic rebalancing. Since level 5.
+    /// Moves all voters to the given nodes. Since level 5.
     Place {
         /// The partition.
         group: GroupId,
         /// Names of the nodes.
         nodes: Vec<String>,
+        /// Whether the partition is then excluded from automatic rebalancing.
+        pin: bool,
     },
 }
 
@@ -90,7 +92,7 @@ impl fmt::Display for PartitionAction {
             }
             PartitionAction::Unpin { group } => write!(out, "unpin partition {}", group.0),
             PartitionAction::Recover { group, lost } => write!(out, "recover {group} without {}", lost.join(", ")),
-            PartitionAction::Place { group, nodes } => write!(out, "place {group} on {}", nodes.join(", ")),
+            PartitionAction::Place { group, nodes, .. } => write!(out, "place {group} on {}", nodes.join(", ")),
         }
     }
 }

@@ -17,6 +17,7 @@ use crate::storage::log_link::LogLink;
 use bytes::Bytes;
 use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::stable::command::Command;
+use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest};
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, Split};
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
@@ -30,7 +31,7 @@ use std::time::Duration;
 const TASKS_MAX: usize = 2;
 /// Minimum pause after a task.
 const PAUSE: Duration = Duration::from_millis(5);
-/// Pause after a failed proposal. A leader without a majority fails every proposal immediately.
+/// Pause after a task that could not be done. A leader without a majority fails every proposal immediately.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Age at which a split key is recomputed, because keys have been added and deleted.
 const SPLIT_KEY_TTL_MS: u64 = 60_000;
@@ -113,8 +114,20 @@ fn log_split(group: GroupId, command: &Command) {
     }
 }
 
+/// Searches for a partition's split key, unless it is being restored. It would then reject the split, and each rejected
+/// split uses up a partition id.
+async fn measure(link: Arc<LogLink>, state: PartitionState) -> PartitionEvent {
+    let query = Query::Get { key: state.range.start.clone(), revision: None };
+    let read = StorageRequest::Read(ReadRequest { group: state.group, epoch: 0, min_index: 0, query });
+    if matches!(link.request(read).await, StorageResponse::Read(Err(ReadError::Restoring))) {
+        rt::sleep(RETRY_PAUSE).await;
+        return PartitionEvent::TaskFinished(state.group);
+    }
+    PartitionEvent::Measured(state.group, state.range.epoch, find_split_key(&link, &state).await)
+}
+
 /// Finds the shortest key that follows the first half of a partition's bytes.
-async fn find_split_key(link: Arc<LogLink>, state: PartitionState) -> Option<Bytes> {
+async fn find_split_key(link: &LogLink, state: &PartitionState) -> Option<Bytes> {
     let (mut from, mut bytes) = (state.range.start.clone(), state.bytes / 2);
     while bytes > 0 {
         let StorageResponse::Measured(step) =
@@ -190,10 +203,8 @@ impl LeaderHandler<'_> {
                 self.propose_for(replica, false, Command::Sweep);
             } else if is_too_large(state, metadata.placement.split_bytes) && !is_measured {
                 tasks.busy.insert(group);
-                let (split_key, epoch) = (find_split_key(self.io.link.clone(), state.clone()), state.range.epoch);
-                self.io.events.spawn(async move {
-                    RaftEvent::Partition(PartitionEvent::Measured(group, epoch, split_key.await))
-                });
+                let measured = measure(self.io.link.clone(), state.clone());
+                self.io.events.spawn(async move { RaftEvent::Partition(measured.await) });
             }
         }
     }

@@ -29,11 +29,8 @@ pub(super) fn views(sources: &Sources<'_>, metadata: &Metadata) -> Vec<GroupView
 /// Whether a local replica's view is at least as recent as the leader's last report. A replica that is not among its
 /// own members has left the group, or has joined it and is still replaying earlier memberships.
 fn supersedes_report(view: &GroupView, replica: ReplicaId, reported_term: Option<u64>) -> bool {
-    let Some(term) = reported_term else {
-        return !view.replicas.is_empty();
-    };
     let is_member = view.replicas.iter().any(|(id, ..)| *id == replica);
-    is_member && (view.term > term || (view.term == term && view.leader.is_some()))
+    is_member && reported_term.is_none_or(|term| view.term > term || (view.term == term && view.leader.is_some()))
 }
 
 fn view(sources: &Sources<'_>, id: GroupId, record: &PartitionRecord) -> GroupView {
@@ -110,8 +107,9 @@ mod tests {
         // Node 2 held the partition before, with another replica id.
         let own = ReplicaId(7);
         assert!(!supersedes_report(&view, own, Some(5)));
-        assert!(supersedes_report(&view, own, None));
+        assert!(!supersedes_report(&view, own, None), "the record is used until the leader has reported");
         view.replicas[1].0 = own;
+        assert!(supersedes_report(&view, own, None));
         assert!(supersedes_report(&view, own, Some(5)));
         assert!(!supersedes_report(&view, own, Some(6)));
     }

@@ -133,10 +133,6 @@ async fn pending_approvals(connection: &Connection, job: Option<&v1::Job>) -> Re
     bft::get_bft(connection).await.map(Some)
 }
 
-fn nodes(count: usize) -> String {
-    format!("{count} node{}", if count == 1 { "" } else { "s" })
-}
-
 /// Runs `cluster add-node`.
 pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: Format) -> Result<Exit, Failure> {
     let is_table = format == Format::Table;
@@ -241,7 +237,7 @@ pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: F
         "Node {} ({}) joined. Cluster: {}.",
         member.name,
         host(&member.addr),
-        nodes(status.members.len())
+        output::counted(status.members.len() as u64, "node")
     ))
 }
 
@@ -342,7 +338,7 @@ pub async fn remove(connection: &Connection, name: String, force: bool, format: 
         return output::line(FORCE_WARNING);
     }
     let remaining = if is_from_removed_node(&status) { members.len().saturating_sub(1) } else { status.members.len() };
-    output::line(&format!("{name} removed. Cluster: {}.", nodes(remaining)))
+    output::line(&format!("{name} removed. Cluster: {}.", output::counted(remaining as u64, "node")))
 }
 
 /// Runs `cluster jobs`.

@@ -71,6 +71,11 @@ pub fn to_stderr(text: &str) {
     let _ = io::stderr().lock().write_all(text.as_bytes());
 }
 
+/// Returns a count with its noun, such as "1 key" or "2 keys".
+pub fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 /// Formats bytes for display. They are escaped unless they are valid UTF-8 without control characters.
 pub fn readable(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {

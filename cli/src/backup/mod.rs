@@ -7,7 +7,7 @@ pub use restore::Restore;
 use crate::connect::with_members;
 use crate::failure::{Exit, Failure};
 use crate::kv::bytes_of;
-use crate::output::{self, Format};
+use crate::output::{self, Format, counted};
 use crate::process::until_signal;
 use crate::progress::Progress;
 use crate::streams::{Destination, Input, local, read_input};
@@ -163,19 +163,20 @@ fn summary_json(path: &Path, Summary { moment, counts, resumed_at }: &Summary) -
 
 fn summary_text(label: &str, path: &Path, Summary { moment, counts, resumed_at }: &Summary) -> String {
     let resumed = if *resumed_at > 0 {
-        format!("\nresumed after {resumed_at} records from an earlier run")
+        format!("\nresumed after {} from an earlier run", counted(*resumed_at, "record"))
     } else {
         String::new()
     };
     let etcd = moment.etcd.map_or(String::new(), |v1::EtcdMoment { revision, .. }| {
-        format!("\netcd key space: {} keys, {} leases, as of revision {revision}", counts.etcd_keys, counts.etcd_leases)
+        let (keys, leases) = (counted(counts.etcd_keys, "key"), counted(counts.etcd_leases, "lease"));
+        format!("\netcd key space: {keys}, {leases}, as of revision {revision}")
     });
     let lacks = missing(moment).iter().map(|keys| format!("\nPARTIAL: it lacks {keys}")).collect::<Vec<_>>().concat();
     format!(
-        "{label}: {}, {} keys, {} leases, {}\nas of {}, revision {}, taken from {} in cluster {}{etcd}{resumed}{lacks}",
+        "{label}: {}, {}, {}, {}\nas of {}, revision {}, taken from {} in cluster {}{etcd}{resumed}{lacks}",
         path.display(),
-        counts.keys,
-        counts.leases,
+        counted(counts.keys, "key"),
+        counted(counts.leases, "lease"),
         size(counts.file_bytes),
         time::show(moment.taken_unix_ms),
         moment.revision,

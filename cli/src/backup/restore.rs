@@ -53,7 +53,7 @@ async fn abandon(client: &Client, format: Format) -> Result<Exit, Failure> {
             if etcd_discarded {
                 output::to_stderr("note: the etcd key space is empty again\n");
             }
-            let part = keys.map_or(format!("{records} records"), |keys| format!("{keys} keys"));
+            let part = keys.map_or(output::counted(records, "record"), |keys| output::counted(keys, "key"));
             output::to_stderr(
                 "note: a new restore can replace the partial data until a client writes to this cluster, unless it \
                  has several partitions\n",

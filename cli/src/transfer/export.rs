@@ -162,7 +162,11 @@ impl Export {
         if has_etcd_space(client.connection()).await {
             output::to_stderr("note: an export leaves out the etcd key space; maree-db-cli backup includes it\n");
         }
-        output::to_stderr(&format!("exported {keys} keys at revision {}\n", request.revision));
+        output::to_stderr(&format!(
+            "exported {} at revision {}\n",
+            output::counted(keys as u64, "key"),
+            request.revision
+        ));
         Ok(Exit::Success)
     }
 }

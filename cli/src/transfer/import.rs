@@ -289,15 +289,16 @@ impl Import {
                 "note: {kept} keys were left unchanged, because clients are using them to hold or wait for locks\n"
             ));
         }
+        let keys = output::counted(if self.dry_run { total } else { written }, "key");
         match format {
             Format::Json => output::json(
                 &serde_json::json!({ "read": total, "imported": written, "expired": expired, "kept": kept }),
             ),
-            Format::Table if self.dry_run => output::line(&format!("validated {total} keys; nothing was imported")),
+            Format::Table if self.dry_run => output::line(&format!("validated {keys}; nothing was imported")),
             Format::Table if expired > 0 => output::line(&format!(
-                "imported {written} keys; skipped {expired} that had expired or had a lease but no expiry time"
+                "imported {keys}; skipped {expired} that had expired or had a lease but no expiry time"
             )),
-            Format::Table => output::line(&format!("imported {written} keys")),
+            Format::Table => output::line(&format!("imported {keys}")),
         }
     }
 }

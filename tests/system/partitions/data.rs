@@ -140,7 +140,8 @@ async fn a_split_is_transparent_except_for_cross_partition_transactions() {
     let file = dir.path().join("backup").to_string_lossy().into_owned();
     let lease = client.lease(Duration::from_secs(600)).await.unwrap();
     client.put("z/leased", "1").lease(&lease).await.unwrap();
-    run_ok(&nodes[1], &["backup", &file]);
+    let summary = run_ok(&nodes[1], &["backup", &file]);
+    assert!(summary.contains(" keys, 1 lease, "), "{summary}");
     let all = client.list(prefix("k/")).await.unwrap().items;
 
     // LIVE-8: a sleeping partition also gets a new leader. Close the watches first, because they keep partitions awake.

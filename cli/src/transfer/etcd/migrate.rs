@@ -91,7 +91,7 @@ pub async fn migrate(
         );
     }
     let (Counts { etcd_keys: keys, etcd_leases: leases, etcd_data_bytes: bytes, .. }, revision) = result?;
-    let totals = format!("{keys} keys and {leases} leases ({})", size(bytes));
+    let totals = format!("{} and {} ({})", output::counted(keys, "key"), output::counted(leases, "lease"), size(bytes));
     match format {
         Format::Json => output::json(&serde_json::json!({
             "read": keys,

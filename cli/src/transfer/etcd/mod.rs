@@ -42,6 +42,10 @@ pub(super) async fn copy(source: &Source, prefix: &Bytes, out: &mut impl Write) 
         progress.show(&format!("reading etcd: {keys} of {} keys", scan.total));
     }
     drop(progress);
-    output::to_stderr(&format!("read {keys} keys from etcd at revision {}\n", scan.revision()));
+    output::to_stderr(&format!(
+        "read {} from etcd at revision {}\n",
+        output::counted(keys as u64, "key"),
+        scan.revision()
+    ));
     Ok(())
 }

@@ -76,14 +76,13 @@ pub(crate) struct LoadRates {
 }
 
 /// Measures a server executable and the CLI next to it.
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub(crate) async fn measure(args: &Args, server: &Path) -> Result<LoadRates, String> {
     let export = args.dir.join("export.jsonl");
     let transfer = |local: &LocalCluster, verb: &str| {
         let mut cli = Command::new(server.with_file_name("maree-db-cli"));
         output_of(cli.env_clear().args(["--endpoint", &local.cluster.nodes[0].grpc(), verb]).arg(&export))
     };
-    let old = LocalCluster::start_build(server, &args.dir.join("old")).await?;
+    let old = LocalCluster::start(server, &args.dir.join("old")).await?;
     let (client, path) = (client_of(&old).await?, args.dir.join("backup"));
     fill(args, Api::MareeGrpc, old.cluster.nodes[0].grpc().parse().map_err(to_text)?).await?;
     let started = Instant::now();
@@ -99,13 +98,13 @@ pub(crate) async fn measure(args: &Args, server: &Path) -> Result<LoadRates, Str
         counts.keys,
         counts.file_bytes / 1_000_000
     );
-    let new = LocalCluster::start_build(server, &args.dir.join("new")).await?;
+    let new = LocalCluster::start(server, &args.dir.join("new")).await?;
     let (client, started) = (client_of(&new).await?, Instant::now());
     client.restore(&path, None, mareedb_client::backup::Users::Restore, |_, _| {}).await.map_err(to_text)?;
     let restore = speed(started.elapsed());
     println!("  restore into three nodes: {:.2?}, {restore:.0} MB/s", started.elapsed());
     drop(new);
-    let (new, started) = (LocalCluster::start_build(server, &args.dir.join("new")).await?, Instant::now());
+    let (new, started) = (LocalCluster::start(server, &args.dir.join("new")).await?, Instant::now());
     transfer(&new, "import")?;
     let import = speed(started.elapsed());
     println!("  import into three nodes: {:.2?}, {import:.0} MB/s", started.elapsed());
@@ -114,7 +113,6 @@ pub(crate) async fn measure(args: &Args, server: &Path) -> Result<LoadRates, Str
 }
 
 /// Measures an etcd snapshot, which is a verbatim copy of its database file.
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 async fn measure_etcd(args: &Args) -> Result<(), String> {
     let dir = lock_and_empty(&args.dir.join("old"))?;
     let servers = Servers::start(&Plan::new(Api::Etcd, ""), &dir).await?;

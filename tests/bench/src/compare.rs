@@ -133,7 +133,6 @@ impl Builds {
 ///
 /// # Errors
 /// Returns an error if a cluster does not start, a process dies, or a request fails.
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub async fn run(args: &Args) -> Result<(), String> {
     // Fail early if the other executable is missing.
     std::fs::metadata(&args.other).map_err(|error| format!("{}: {error}", args.other.display()))?;
@@ -156,15 +155,10 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let mut errors = 0;
     for load in &args.loads {
         for clients in &args.clients {
+            let time = Duration::from_millis(args.window_ms);
             let workload = Workload {
-                operation: *load,
-                clients: *clients,
                 grpc: args.grpc_client,
-                rate: 0,
-                time: Duration::from_millis(args.window_ms),
-                value_bytes: args.value_bytes,
-                keys: args.keys,
-                key,
+                ..Workload::new(*load, *clients, time, args.value_bytes, args.keys)
             };
             let pairs = builds.measure(&workload, args.pairs, args.together).await?;
             let failed: (u64, u64) =
@@ -224,8 +218,6 @@ mod tests {
             ops_per_s: 1000.0,
             p50_ms: 1.0,
             p99_ms: 1.0,
-            p999_ms: 1.0,
-            max_ms: 1.0,
             cpu_us_per_op,
             read_kib_per_op: 0.0,
             errors: 0,

@@ -39,7 +39,6 @@ pub struct Args {
 ///
 /// # Errors
 /// Returns an error if a cluster does not start, a request fails, or a watch does not receive its event.
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub async fn run(args: &Args) -> Result<(), String> {
     if let Some(other) = args.system.systems.iter().find(|api| !api.is_etcd_protocol()) {
         return Err(format!("this benchmark uses etcd's protocol; remove {other} from --systems"));

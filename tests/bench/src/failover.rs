@@ -1,12 +1,12 @@
 //! `maree-db-bench failover`: injects repeated failures under constant load and measures how long client writes stall.
 
-use crate::local::LocalCluster;
+use crate::local::{LocalCluster, this_server};
 use crate::output::to_text;
 use clap::builder::RangedU64ValueParser;
 use mareedb_testbed::cluster::{Cluster, DAEMONS, DaemonName};
 use mareedb_testbed::failover::{
-    BftRound, Failure, Role, Round, fail_daemon, fail_validator, kill_leader_node, median_and_max_ms,
-    median_and_max_stall_ms, table,
+    Failure, Role, Round, fail_daemon, fail_validator, kill_leader_node, median_and_max_ms, median_and_max_stall_ms,
+    table,
 };
 use mareedb_testbed::load::{Load, Plan, check};
 use std::path::{Path, PathBuf};
@@ -42,13 +42,9 @@ pub struct Args {
     /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/failover")]
     pub dir: PathBuf,
-    /// Write the results of all rounds to this file as JSON.
-    #[arg(long)]
-    pub json: Option<PathBuf>,
 }
 
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
-async fn raft_rounds(args: &Args, cluster: &mut Cluster, load: &Load, failure: Failure) -> Result<Vec<Round>, String> {
+async fn raft_rounds(args: &Args, cluster: &mut Cluster, load: &Load, failure: Failure) -> Result<(), String> {
     let mut rounds: Vec<Round> = Vec::new();
     for _ in 0..args.rounds {
         if args.nodes {
@@ -57,8 +53,7 @@ async fn raft_rounds(args: &Args, cluster: &mut Cluster, load: &Load, failure: F
         }
         for daemon in DAEMONS {
             for role in [Role::Leader, Role::Follower] {
-                let round = fail_daemon(cluster, load, daemon, role, failure).await?;
-                rounds.push(round);
+                rounds.push(fail_daemon(cluster, load, daemon, role, failure).await?);
             }
         }
     }
@@ -80,21 +75,18 @@ async fn raft_rounds(args: &Args, cluster: &mut Cluster, load: &Load, failure: F
             );
         }
     }
-    Ok(rounds)
+    Ok(())
 }
 
 /// Injects a failure into each node in turn, regardless of which node is the current proposer.
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
-async fn bft_rounds(args: &Args, cluster: &Cluster, load: &Load, failure: Failure) -> Result<Vec<BftRound>, String> {
-    let mut rounds = Vec::new();
+async fn bft_rounds(args: &Args, cluster: &Cluster, load: &Load, failure: Failure) -> Result<(), String> {
     for daemon in DAEMONS {
-        let first = rounds.len();
+        let mut rounds = Vec::new();
         for at in (0..cluster.nodes.len()).cycle().take(args.rounds as usize) {
             rounds.push(fail_validator(cluster, load, daemon, at, failure).await?);
         }
-        let own = &rounds[first..];
-        let costing = |which: fn(u64) -> bool| own.iter().filter(|round| which(round.rounds_failed)).count();
-        let (median, maximum) = median_and_max_ms(own.iter().flat_map(|round| &round.stalls_us));
+        let costing = |which: fn(u64) -> bool| rounds.iter().filter(|round| which(round.rounds_failed)).count();
+        let (median, maximum) = median_and_max_ms(rounds.iter().flat_map(|round| &round.stalls_us));
         println!(
             "{daemon:<11} failures that cost 0 voting rounds: {}, 1 round: {}, more: {}; longest delay per client: \
              median {median:.1} ms, maximum {maximum:.1} ms",
@@ -103,7 +95,7 @@ async fn bft_rounds(args: &Args, cluster: &Cluster, load: &Load, failure: Failur
             costing(|rounds| rounds > 1),
         );
     }
-    Ok(rounds)
+    Ok(())
 }
 
 fn start_load(cluster: &Cluster, clients: usize, rate: u32) -> Load {
@@ -113,7 +105,7 @@ fn start_load(cluster: &Cluster, clients: usize, rate: u32) -> Load {
 
 /// Kills each daemon of the leader `count` times under the default load. Returns the median write pause per daemon.
 pub(crate) async fn leader_pauses_ms(server: &Path, dir: &Path, count: u32) -> Result<[(DaemonName, f64); 3], String> {
-    let mut local = LocalCluster::start_build(server, dir).await?;
+    let mut local = LocalCluster::start(server, dir).await?;
     let (load, mut rounds) = (start_load(&local.cluster, CLIENTS, RATE), Vec::new());
     for daemon in (0..count).flat_map(|_| DAEMONS) {
         rounds.push(fail_daemon(&local.cluster, &load, daemon, Role::Leader, Failure::Crash).await?);
@@ -133,7 +125,6 @@ pub(crate) async fn leader_pauses_ms(server: &Path, dir: &Path, count: u32) -> R
 ///
 /// # Errors
 /// Returns an error if a daemon does not restart, or if a write fails, is lost or is applied twice.
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub async fn run(args: &Args) -> Result<(), String> {
     if u64::from(args.rate) * 10 < args.clients as u64 {
         return Err(format!(
@@ -142,19 +133,18 @@ pub async fn run(args: &Args) -> Result<(), String> {
             args.rate, args.clients
         ));
     }
-    let mut local =
-        if args.bft { LocalCluster::start_bft(&args.dir).await? } else { LocalCluster::start(&args.dir).await? };
+    let mut local = LocalCluster::start_with_mode(&this_server()?, &args.dir, args.bft).await?;
     let cluster = &mut local.cluster;
     let boundaries =
         (1..args.partitions).map(|number| format!("failover-{:03}", number * args.clients / args.partitions));
     crate::partitions::split_and_balance(&cluster.nodes, boundaries).await?;
     let load = start_load(cluster, args.clients, args.rate);
     let failure = if args.stop { Failure::Hang } else { Failure::Crash };
-    let json = if args.bft {
-        serde_json::to_string_pretty(&bft_rounds(args, cluster, &load, failure).await?)
+    if args.bft {
+        bft_rounds(args, cluster, &load, failure).await?;
     } else {
-        serde_json::to_string_pretty(&raft_rounds(args, cluster, &load, failure).await?)
-    };
+        raft_rounds(args, cluster, &load, failure).await?;
+    }
     let plan = load.plan().clone();
     let summary = load.stop().await;
     let verdict = check(&plan, &summary, cluster.nodes[0].rest()).await?;
@@ -170,10 +160,6 @@ pub async fn run(args: &Args) -> Result<(), String> {
         summary.latency_us.value_at_quantile(0.5) as f64 / 1000.0,
         summary.latency_us.value_at_quantile(0.99) as f64 / 1000.0,
     );
-    if let Some(path) = &args.json {
-        let text = json.map_err(to_text)?;
-        std::fs::write(path, text).map_err(to_text)?;
-    }
     cluster.stop_all(Duration::from_secs(20)).map_err(to_text)?;
     if verdict.lost.is_empty() && verdict.twice.is_empty() && summary.failures.is_empty() {
         Ok(())

@@ -1,5 +1,7 @@
 //! `maree-db-bench`: benchmarks of real clusters, which are started with `mareedb-testbed`.
 
+#![allow(clippy::print_stdout, reason = "benchmarks print their results")]
+
 pub mod backup;
 pub mod compare;
 pub mod etcd;

@@ -21,33 +21,18 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Empties `dir` and starts three nodes of the current build in it.
+    /// Empties `dir` and starts three nodes of a server executable in it.
     ///
     /// # Errors
     /// Returns an error if the nodes do not start or are not healthy within a minute.
-    pub async fn start(dir: &Path) -> Result<LocalCluster, String> {
-        LocalCluster::start_build(&this_server()?, dir).await
+    pub async fn start(server: &Path, dir: &Path) -> Result<LocalCluster, String> {
+        LocalCluster::start_with_mode(server, dir, false).await
     }
 
-    /// Starts seven nodes in BFT mode.
-    ///
-    /// # Errors
-    /// See [`LocalCluster::start`].
-    pub async fn start_bft(dir: &Path) -> Result<LocalCluster, String> {
-        LocalCluster::start_in(&this_server()?, 7, dir, true).await
-    }
-
-    /// Starts three nodes of the given server executable.
-    ///
-    /// # Errors
-    /// See [`LocalCluster::start`].
-    pub async fn start_build(server: &Path, dir: &Path) -> Result<LocalCluster, String> {
-        LocalCluster::start_in(server, 3, dir, false).await
-    }
-
-    async fn start_in(server: &Path, nodes: u8, dir: &Path, is_bft: bool) -> Result<LocalCluster, String> {
+    /// Like [`LocalCluster::start`], but starts seven nodes in BFT mode if `is_bft` is set.
+    pub async fn start_with_mode(server: &Path, dir: &Path, is_bft: bool) -> Result<LocalCluster, String> {
         let dir = lock_and_empty(dir)?;
-        let addresses = Addresses::claim(nodes);
+        let addresses = Addresses::claim(if is_bft { 7 } else { 3 });
         let mut cluster = Cluster::prepare(&Options {
             server: server.to_owned(),
             dir: dir.path().to_owned(),

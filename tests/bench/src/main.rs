@@ -84,7 +84,6 @@ fn main() -> ExitCode {
     // Dropping a benchmark's future stops everything that it started.
     let outcome = runtime.block_on(async {
         tokio::select! {
-
             result = run(&cli.command) => result,
             () = interrupted() => Err("interrupted".to_owned()),
         }

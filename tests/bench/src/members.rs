@@ -5,13 +5,15 @@
 //! sequential write throughput.
 
 use crate::local::this_server;
-use crate::output::{to_text, write_json};
+use crate::output::to_text;
+use crate::system::bulk::scattered;
+use crate::system::check_status;
+use crate::usage::disk_written;
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options};
 use mareedb_testbed::directory::lock_and_empty;
 use mareedb_testbed::load::{Load, Plan, check};
-use serde::Serialize;
 use serde_json::Value;
 use std::fs::File;
 use std::io::Write;
@@ -24,8 +26,7 @@ const NODES: u8 = 4;
 const STAYING: usize = 2;
 const CLIENTS: usize = 8;
 const FILLERS: usize = 8;
-/// Number of 8-byte words in a 64 KiB value.
-const VALUE_WORDS: usize = 8 << 10;
+const VALUE_BYTES: usize = 64 << 10;
 const VALUES_PER_MIB: u64 = 16;
 const DISK_MIB: usize = 1024;
 /// Minimum duration of a step, so that its p99 is based on several thousand writes.
@@ -51,34 +52,15 @@ pub struct Args {
     /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/members")]
     pub dir: PathBuf,
-    /// Write all results to this file as JSON.
-    #[arg(long)]
-    pub json: Option<PathBuf>,
 }
 
 /// Client-side results of one step.
-#[derive(Debug, Serialize)]
 struct Step {
-    name: &'static str,
     /// Time until the change completed.
-    took_ms: u64,
-    acknowledged: u64,
-    failed: usize,
-    /// Writes that were lost or applied twice.
-    wrong: usize,
-    p50_ms: f64,
+    took: Duration,
     p99_ms: f64,
-    /// Maximum time from a write's scheduled start to its response.
-    longest_ms: f64,
-}
-
-#[derive(Debug, Serialize)]
-struct Results {
-    /// Sequential write throughput of the disk in MiB/s, including a final sync.
-    disk_mib_s: f64,
-    /// Rate at which the new node received the data, in MiB/s.
-    sync_mib_s: f64,
-    steps: Vec<Step>,
+    /// Whether every write succeeded and was applied exactly once.
+    is_correct: bool,
 }
 
 /// Runs the benchmark and prints the results.
@@ -119,28 +101,22 @@ pub(crate) async fn measure(args: &Args, server: &Path) -> Result<Join, String> 
     settle(&cluster).await?;
 
     let rate = args.rate;
+    println!("step                     took ms   writes    p50 ms    p99 ms      max ms  failed  wrong");
     // The first writes after the bulk load trigger the last large compaction.
     step(&cluster, rate, "warm-up", async { Ok(()) }).await?;
     settle(&cluster).await?;
     let mut steps = vec![step(&cluster, rate, "nothing", async { Ok(()) }).await?];
     new.start().map_err(to_text)?;
-    let joins = join(&cluster, &new);
-    steps.push(step(&cluster, rate, "a node joins", joins).await?);
-    let sync_s = steps[1].took_ms as f64 / 1_000.0;
-    let joined = Join { mib_s: args.mib as f64 / sync_s, p99_ms: steps[1].p99_ms };
+    steps.push(step(&cluster, rate, "a node joins", join(&cluster, &new)).await?);
+    let joined = Join { mib_s: args.mib as f64 / steps[1].took.as_secs_f64(), p99_ms: steps[1].p99_ms };
     if !args.only_join {
-        let drained = drain(&cluster);
-        steps.push(step(&cluster, rate, "the leader is drained", drained).await?);
-        let leaves = leave(&cluster);
-        steps.push(step(&cluster, rate, "the leader leaves", leaves).await?);
+        steps.push(step(&cluster, rate, "the leader is drained", drain(&cluster)).await?);
+        steps.push(step(&cluster, rate, "the leader leaves", leave(&cluster)).await?);
     }
-    let figures = Results { disk_mib_s, sync_mib_s: joined.mib_s, steps };
-    print(&figures);
-    write_json(args.json.as_deref(), &figures)?;
+    println!("the new node synced at {:.0} MiB/s; the disk writes at {disk_mib_s:.0} MiB/s", joined.mib_s);
     cluster.nodes.push(new);
     cluster.stop_all(Duration::from_secs(20)).map_err(to_text)?;
-    let is_correct = |step: &Step| step.failed == 0 && step.wrong == 0;
-    if figures.steps.iter().all(is_correct) {
+    if steps.iter().all(|step| step.is_correct) {
         Ok(joined)
     } else {
         Err("writes were lost, applied twice, or failed".into())
@@ -171,25 +147,10 @@ async fn fill(cluster: &Cluster, mib: u64) -> Result<(), String> {
         clients.spawn(async move {
             let values = mib * VALUES_PER_MIB / FILLERS as u64;
             for number in 0..values {
-                // Generate an incompressible value.
-                let seed = (client as u64) << 32 | number;
-                let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-                let value: Vec<u8> = std::iter::repeat_with(|| {
-                    state ^= state << 13;
-                    state ^= state >> 7;
-                    state ^= state << 17;
-                    state.to_le_bytes()
-                })
-                .take(VALUE_WORDS)
-                .flatten()
-                .collect();
-                let key = format!("data-{client}-{number:06}");
-                let written = connection.put(&key, &value).await.map_err(to_text)?;
-                if written.status != 200 {
-                    return Err(String::from_utf8_lossy(&written.body).into_owned());
-                }
+                let (_, value) = scattered((client as u64) << 32 | number, VALUE_BYTES);
+                check_status(connection.put(&format!("data-{client}-{number:06}"), &value).await)?;
             }
-            Ok(())
+            Ok::<_, String>(())
         });
     }
     while let Some(joined) = clients.join_next().await {
@@ -200,13 +161,7 @@ async fn fill(cluster: &Cluster, mib: u64) -> Result<(), String> {
 
 /// Returns the total bytes that the storaged daemons of all nodes have written to disk.
 fn written_bytes(cluster: &Cluster) -> u64 {
-    let written = |node: &Node| {
-        let io = std::fs::read_to_string(format!("/proc/{}/io", node.daemon_pid("storaged")?));
-        let io = io.ok()?;
-        let mut lines = io.lines();
-        lines.find_map(|line| line.strip_prefix("write_bytes: ")?.parse::<u64>().ok())
-    };
-    cluster.nodes.iter().filter_map(written).sum()
+    cluster.nodes.iter().filter_map(|node| disk_written(node.daemon_pid("storaged")?)).sum()
 }
 
 /// Waits until the nodes have finished compacting.
@@ -224,7 +179,8 @@ async fn settle(cluster: &Cluster) -> Result<(), String> {
     Err(format!("the nodes are still writing to disk after {STEP_LIMIT:?}"))
 }
 
-/// Runs `change` while clients write through the first two nodes.
+/// Runs `change` while clients write through the first two nodes, and prints a row with their results. A write's
+/// latency counts from its scheduled start.
 async fn step(
     cluster: &Cluster,
     rate: u32,
@@ -249,24 +205,16 @@ async fn step(
     let plan = load.plan().clone();
     let summary = load.stop().await;
     let verdict = check(&plan, &summary, stay[0].rest()).await?;
-    let ms = |us: u64| us as f64 / 1_000.0;
-    Ok(Step {
-        name,
-        took_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
-        acknowledged: summary.acknowledged,
-        failed: summary.failures.len(),
-        wrong: verdict.lost.len() + verdict.twice.len(),
-        p50_ms: ms(summary.latency_us.value_at_quantile(0.5)),
-        p99_ms: ms(summary.latency_us.value_at_quantile(0.99)),
-        longest_ms: ms(summary.latency_us.max()),
-    })
+    let (failed, wrong) = (summary.failures.len(), verdict.lost.len() + verdict.twice.len());
+    let [p50_ms, p99_ms, max_ms] = [0.5, 0.99, 1.0].map(|at| summary.latency_us.value_at_quantile(at) as f64 / 1_000.0);
+    let (took_ms, writes) = (elapsed.as_millis(), summary.acknowledged);
+    println!("{name:<22} {took_ms:>9} {writes:>8} {p50_ms:>9.2} {p99_ms:>9.2} {max_ms:>11.1} {failed:>7} {wrong:>6}");
+    Ok(Step { took: elapsed, p99_ms, is_correct: failed == 0 && wrong == 0 })
 }
 
 /// Sends a request to the first node.
 async fn send_request(cluster: &Cluster, method: Method, path: &str) -> Result<(), String> {
-    let mut client = cluster.nodes[0].client();
-    let response = client.request(method, path, &[], Bytes::new(), STEP_LIMIT).await.map_err(to_text)?;
-    if response.status == 200 { Ok(()) } else { Err(String::from_utf8_lossy(&response.body).into_owned()) }
+    check_status(cluster.nodes[0].client().request(method, path, &[], Bytes::new(), STEP_LIMIT).await)
 }
 
 /// Waits until the cluster status on the first node satisfies `accept`.
@@ -313,29 +261,4 @@ async fn leave(cluster: &Cluster) -> Result<(), String> {
     })
     .await;
     Ok(())
-}
-
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
-fn print(figures: &Results) {
-    println!(
-        "{:<22} {:>9} {:>8} {:>9} {:>9} {:>11} {:>7} {:>6}",
-        "", "took ms", "writes", "p50 ms", "p99 ms", "max ms", "failed", "wrong"
-    );
-    for step in &figures.steps {
-        println!(
-            "{:<22} {:>9} {:>8} {:>9.2} {:>9.2} {:>11.1} {:>7} {:>6}",
-            step.name,
-            step.took_ms,
-            step.acknowledged,
-            step.p50_ms,
-            step.p99_ms,
-            step.longest_ms,
-            step.failed,
-            step.wrong
-        );
-    }
-    println!(
-        "the new node synced at {:.0} MiB/s; the disk writes at {:.0} MiB/s",
-        figures.sync_mib_s, figures.disk_mib_s
-    );
 }

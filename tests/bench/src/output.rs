@@ -1,4 +1,4 @@
-//! Error messages and JSON results, shared by all benchmarks.
+//! Error messages and JSON results.
 
 use std::path::Path;
 

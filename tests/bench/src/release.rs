@@ -6,7 +6,7 @@
 use crate::local::this_server;
 use crate::process::output_of;
 use crate::system::Operation::{Get, Put};
-use crate::system::{Api, GrpcClient, Operation, Plan, Workload, key, median};
+use crate::system::{Api, Operation, Plan, Workload, median};
 use crate::{backup, compare, failover, members, watch};
 use clap::ValueEnum;
 use clap::builder::RangedU64ValueParser;
@@ -102,7 +102,6 @@ impl Figure {
 ///
 /// # Errors
 /// Returns an error if the release is not available, a part fails, or a figure has regressed.
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub async fn run(args: &Args) -> Result<(), String> {
     let release = args.against.clone().map_or_else(last_release, Ok)?.join("maree-db-server");
     let release = release.canonicalize().map_err(|error| format!("{}: {error}", release.display()))?;
@@ -157,7 +156,7 @@ async fn measure(args: &Args, part: Part, [release, this]: [&Path; 2], dir: Path
             Ok(pauses.map(figure).collect())
         }
         Part::Join => {
-            let args = members::Args { mib: args.megabytes.into(), rate: 400, only_join: true, dir, json: None };
+            let args = members::Args { mib: args.megabytes.into(), rate: 400, only_join: true, dir };
             let both = [members::measure(&args, release).await?, members::measure(&args, this).await?];
             Ok(vec![
                 Figure::rate("a node joins (MiB/s)", both.map(|join| join.mib_s)),
@@ -198,7 +197,7 @@ async fn throughput(
     let keys = ((32 << 20) / value_bytes as u64).min(5_000);
     // A window must span many requests of each client.
     let factor = if matches!(part, Part::Large | Part::Bft) { 3 } else { 1 };
-    let (grpc, time) = (GrpcClient::Minimal, Duration::from_millis(args.window_ms) * factor);
+    let time = Duration::from_millis(args.window_ms) * factor;
     let mut figures = Vec::new();
     for &api in &args.apis {
         let run_dir = lock_and_empty(dir)?;
@@ -207,7 +206,7 @@ async fn throughput(
         for &(operation, clients) in loads {
             let name = format!("{api}{mode}: {operation}, {value_bytes} bytes, {clients} clients (ops/s)");
             eprintln!("measuring {name}");
-            let workload = Workload { operation, clients, grpc, rate: 0, time, value_bytes, keys, key };
+            let workload = Workload::new(operation, clients, time, value_bytes, keys);
             let pairs = builds.measure(&workload, args.pairs, false).await?;
             if pairs.iter().any(|(before, now)| before.errors + now.errors > 0) {
                 return Err(format!("{name}: requests failed"));

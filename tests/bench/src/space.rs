@@ -78,7 +78,6 @@ async fn measure(args: &Args, api: Api, value_bytes: usize) -> Result<String, St
 ///
 /// # Errors
 /// Returns an error if a node does not start or a request fails.
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
     if args.systems.contains(&Api::MareeRest) {

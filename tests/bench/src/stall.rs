@@ -7,15 +7,11 @@
 //! Invariants: a file system is thawed before its node is stopped, because the node could not exit otherwise. If a run
 //! is killed, the next run in the same directory thaws and unmounts the leftover file systems.
 
-use crate::output::write_json;
 use crate::system::{Api, Client, Plan, Servers, check_installed};
 use bytes::Bytes;
 use clap::builder::RangedU64ValueParser;
-use hdrhistogram::Histogram;
 use mareedb_testbed::directory::{self, RunDirectory};
 use mareedb_testbed::disk::{Disk, unmount_stale};
-use mareedb_testbed::load::histogram;
-use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -44,31 +40,12 @@ pub struct Args {
     /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/stall")]
     pub dir: PathBuf,
-    /// Write all results to this file as JSON.
-    #[arg(long)]
-    pub json: Option<PathBuf>,
-}
-
-#[derive(Debug, Serialize)]
-struct Round {
-    system: Api,
-    /// Longest interval without an acknowledged write. `gap_began_ms` is its offset from the start of the stall.
-    gap_ms: u64,
-    gap_began_ms: u64,
-    /// Time until another node reported itself as leader, or `None` if none did during the stall.
-    moved_ms: Option<u64>,
-    /// Longest time without an acknowledged write after the stall.
-    gap_after_ms: u64,
-    acknowledged: u64,
-    failed: u64,
-    p99_ms: f64,
 }
 
 /// Runs the benchmark and prints the results.
 ///
 /// # Errors
-/// Returns an error if the process is not root, a tool is missing, or a cluster does not start. Partial results are
-/// still printed.
+/// Returns an error if the process is not root, a tool is missing, or a cluster does not start.
 pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
     let run_dir = directory::lock(&args.dir)?;
@@ -76,28 +53,17 @@ pub async fn run(args: &Args) -> Result<(), String> {
     unmount_stale(run_dir.path());
     run_dir.empty()?;
     std::fs::create_dir(&images).map_err(|error| format!("{}: {error}", images.display()))?;
-    let mut rounds = Vec::new();
-    let mut result = Ok(());
+    println!(
+        "| system | longest write gap, ms | gap start, ms | new leader after, ms | longest gap after the stall, ms \
+         | acknowledged | failed |\n|---|---|---|---|---|---|---|"
+    );
     for system in &args.systems {
-        result = measure(args, &run_dir, &images, *system, &mut rounds).await;
-        if result.is_err() {
-            break;
-        }
+        measure(args, &run_dir, &images, *system).await?;
     }
-    if result.is_ok() || !rounds.is_empty() {
-        print(&rounds);
-        write_json(args.json.as_deref(), &rounds)?;
-    }
-    result
+    Ok(())
 }
 
-async fn measure(
-    args: &Args,
-    run_dir: &RunDirectory,
-    images: &Path,
-    system: Api,
-    rounds: &mut Vec<Round>,
-) -> Result<(), String> {
+async fn measure(args: &Args, run_dir: &RunDirectory, images: &Path, system: Api) -> Result<(), String> {
     // Declared before the servers, so that it is dropped after them.
     let mut mounts = Vec::new();
     let servers = Servers::start_on(&Plan::new(system, ""), run_dir, &mut |data| {
@@ -108,16 +74,14 @@ async fn measure(
     .await?;
     for number in 0..args.rounds {
         let leader = servers.leader(None).await.ok_or("no node reports a leader")?;
-        let time = Duration::from_secs(args.seconds);
-        let round = round(&servers, leader, &mounts[leader], number, time).await?;
-        eprintln!("{system}, stall {}: no write acknowledged for {} ms", number + 1, round.gap_ms);
-        rounds.push(round);
+        round(&servers, leader, &mounts[leader], number, Duration::from_secs(args.seconds)).await?;
     }
     servers.stop().await
 }
 
-/// Freezes the leader's file system once and measures the effect on clients.
-async fn round(servers: &Servers, leader: usize, disk: &Disk, number: usize, time: Duration) -> Result<Round, String> {
+/// Freezes the leader's file system once, and prints a row with the effect on clients. A gap is a time without an
+/// acknowledged write, and times count from the start of the stall.
+async fn round(servers: &Servers, leader: usize, disk: &Disk, number: usize, time: Duration) -> Result<(), String> {
     let load = Load::start(servers, leader, number).await?;
     tokio::time::sleep(CATCH_UP).await;
     load.take();
@@ -132,27 +96,24 @@ async fn round(servers: &Servers, leader: usize, disk: &Disk, number: usize, tim
         let other = servers.leader(Some(leader));
         let other = tokio::time::timeout(Duration::from_millis(500), other).await;
         if moved_ms.is_none() && matches!(other, Ok(Some(_))) {
-            moved_ms = Some(millis(started.elapsed()));
+            moved_ms = Some(started.elapsed().as_millis());
         }
     }
     let during = load.take();
     drop(frozen);
     tokio::time::sleep(CATCH_UP).await;
     let after = load.stop().await;
-    Ok(Round {
-        system: servers.api,
-        gap_ms: millis(during.gap),
-        gap_began_ms: millis(during.gap_start.saturating_duration_since(started)),
-        moved_ms,
-        gap_after_ms: millis(after.gap),
-        acknowledged: during.acknowledged + after.acknowledged,
-        failed: during.failed + after.failed,
-        p99_ms: during.latency_us.value_at_quantile(0.99) as f64 / 1000.0,
-    })
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+    println!(
+        "| {} | {} | {} | {} | {} | {} | {} |",
+        servers.api,
+        during.gap.as_millis(),
+        during.gap_start.saturating_duration_since(started).as_millis(),
+        moved_ms.map_or("-".into(), |ms| ms.to_string()),
+        after.gap.as_millis(),
+        during.acknowledged + after.acknowledged,
+        during.failed + after.failed,
+    );
+    Ok(())
 }
 
 /// Combined statistics of all clients for one interval.
@@ -163,12 +124,11 @@ struct Window {
     gap_start: Instant,
     acknowledged: u64,
     failed: u64,
-    latency_us: Histogram<u64>,
 }
 
 impl Window {
     fn from(now: Instant) -> Window {
-        Window { last: now, gap: Duration::ZERO, gap_start: now, acknowledged: 0, failed: 0, latency_us: histogram() }
+        Window { last: now, gap: Duration::ZERO, gap_start: now, acknowledged: 0, failed: 0 }
     }
 
     /// Counts the time from the last acknowledgement to `now` as a gap.
@@ -204,7 +164,6 @@ impl Load {
                 while !stop.load(Ordering::Relaxed) {
                     due.tick().await;
                     let key = format!("stall-{round}-{}", number.fetch_add(1, Ordering::Relaxed));
-                    let started = Instant::now();
                     let result = client.put(key, Bytes::from_static(&[b'v'; 256])).await;
                     let now = Instant::now();
                     let mut window = window.lock().expect("not poisoned");
@@ -212,8 +171,6 @@ impl Load {
                         window.extend_gap(now);
                         window.last = now;
                         window.acknowledged += 1;
-                        let us = u64::try_from((now - started).as_micros()).unwrap_or(u64::MAX);
-                        window.latency_us.saturating_record(us);
                     } else {
                         window.failed += 1;
                     }
@@ -251,22 +208,6 @@ struct Frozen<'a>(&'a Disk);
 impl Drop for Frozen<'_> {
     fn drop(&mut self) {
         self.0.heal();
-    }
-}
-
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
-fn print(rounds: &[Round]) {
-    println!(
-        "| system | longest write gap, ms | gap start, ms | new leader after, ms | longest gap after the stall, ms \
-         | acknowledged | failed |"
-    );
-    println!("|---|---|---|---|---|---|---|");
-    for round in rounds {
-        let moved = round.moved_ms.map_or("-".into(), |ms| ms.to_string());
-        println!(
-            "| {} | {} | {} | {moved} | {} | {} | {} |",
-            round.system, round.gap_ms, round.gap_began_ms, round.gap_after_ms, round.acknowledged, round.failed
-        );
     }
 }
 

@@ -1,12 +1,11 @@
 //! Reads the memory, CPU and disk usage of processes and directories from the kernel.
 
-use serde::Serialize;
 use std::ops::AddAssign;
 use std::path::Path;
 use std::time::Duration;
 
 /// Memory usage of a process in KiB. Shared pages count proportionally (PSS), so values can be summed across processes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
     /// Total PSS.
     pub pss_kib: u64,

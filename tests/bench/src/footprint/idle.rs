@@ -1,13 +1,11 @@
 //! Measures the memory and CPU usage of idle nodes.
 
-use crate::system::Servers;
+use crate::system::{Process, Servers};
 use crate::usage::{self, Memory};
-use mareedb_testbed::load::micros;
-use serde::Serialize;
 use std::time::{Duration, Instant};
 
 /// Memory and CPU time of one idle node.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub struct IdleNode {
     /// Resource usage of each of the node's processes.
     pub processes: Vec<IdleProcess>,
@@ -25,29 +23,19 @@ impl IdleNode {
 
     /// Returns the total CPU usage of the node's processes as a percentage of one core.
     pub fn cpu_percent(&self) -> f64 {
-        self.processes.iter().map(IdleProcess::cpu_percent).sum()
+        self.processes.iter().map(|process| process.cpu_percent).sum()
     }
 }
 
 /// Memory and CPU time of one process.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub struct IdleProcess {
     /// Name of the process, such as `storaged`.
     pub name: &'static str,
     /// Memory at the end of the measurement.
-    #[serde(flatten)]
     pub memory: Memory,
-    /// CPU time during the measurement.
-    pub cpu_us: u64,
-    /// Length of the measurement.
-    pub time_us: u64,
-}
-
-impl IdleProcess {
-    /// Returns the CPU usage as a percentage of one core.
-    pub fn cpu_percent(&self) -> f64 {
-        self.cpu_us as f64 / self.time_us.max(1) as f64 * 100.0
-    }
+    /// CPU usage during the measurement, as a percentage of one core.
+    pub cpu_percent: f64,
 }
 
 /// Measures the resource usage of the idle nodes over `time`.
@@ -61,22 +49,16 @@ pub async fn measure(servers: &Servers, time: Duration) -> Result<Vec<IdleNode>,
         nodes.iter().map(|node| node.iter().map(|(_, pid)| used(*pid)).collect()).collect();
     let started = Instant::now();
     tokio::time::sleep(time).await;
-    let time_us = micros(started.elapsed());
+    let seconds = started.elapsed().as_secs_f64();
+    let usage_of = |(&(name, pid), before): (&Process, Duration)| IdleProcess {
+        name,
+        memory: Memory::of(pid).unwrap_or_default(),
+        cpu_percent: used(pid).saturating_sub(before).as_secs_f64() / seconds * 100.0,
+    };
     let idle = nodes
         .iter()
         .zip(before)
-        .map(|(node, before)| IdleNode {
-            processes: node
-                .iter()
-                .zip(before)
-                .map(|((name, pid), before)| IdleProcess {
-                    name,
-                    memory: Memory::of(*pid).unwrap_or_default(),
-                    cpu_us: micros(used(*pid).saturating_sub(before)),
-                    time_us,
-                })
-                .collect(),
-        })
+        .map(|(node, before)| IdleNode { processes: node.iter().zip(before).map(usage_of).collect() })
         .collect();
     servers.check_unchanged(&nodes)?;
     Ok(idle)

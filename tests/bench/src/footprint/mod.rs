@@ -1,23 +1,16 @@
 //! `maree-db-bench footprint`: measures the memory, CPU and disk usage of idle and populated nodes, and their restart
 //! times.
 //!
-//! For each system, the benchmark observes the idle cluster, kills daemons while it is almost empty, populates it, and
-//! then restarts nodes and daemons with the full data set.
+//! For each system, the benchmark observes the idle cluster, populates it, and then restarts its nodes.
 
 mod fill;
 pub(crate) mod idle;
-mod report;
 mod restart;
 
-use crate::output::write_json;
 use crate::system::{Api, Plan, Servers, check_installed};
+use crate::usage::Memory;
 use clap::builder::RangedU64ValueParser;
-use fill::Filled;
-use idle::IdleNode;
-use mareedb_testbed::directory::{self, RunDirectory};
-use mareedb_testbed::failover::Round;
-use restart::Restart;
-use serde::Serialize;
+use mareedb_testbed::directory;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -45,9 +38,6 @@ pub struct Args {
     /// Number of node restarts of each kind: after a graceful stop and after a kill.
     #[arg(long, default_value_t = 3)]
     pub restarts: u32,
-    /// Number of times to kill each of the leader's daemons, both before and after writing the keys.
-    #[arg(long, default_value_t = 3)]
-    pub rounds: u32,
     /// Extra configuration lines for each Maree-DB node, for example `[limits]` followed by the line
     /// `requests_in_flight_max = 256`.
     #[arg(long, default_value = "")]
@@ -55,80 +45,36 @@ pub struct Args {
     /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/footprint")]
     pub dir: PathBuf,
-    /// Write all results to this file as JSON.
-    #[arg(long)]
-    pub json: Option<PathBuf>,
 }
 
-#[derive(Debug, Serialize)]
-struct SystemResults {
-    system: Api,
-    idle_ms: u64,
-    idle: Vec<IdleNode>,
-    /// Results of killing the leader's daemons before the keys are written.
-    kills_empty: Vec<Round>,
-    filled: Option<Filled>,
-    #[serde(rename = "back")]
-    restarts: Vec<Restart>,
-    /// Results of killing the leader's daemons after the keys are written.
-    kills_filled: Vec<Round>,
-}
-
-/// Runs all phases and prints the tables.
+/// Runs all phases and prints their results.
 ///
 /// # Errors
-/// Returns an error if a cluster does not start, a request fails, or a process dies unexpectedly. Partial results are
-/// still printed.
+/// Returns an error if a cluster does not start, a request fails, or a process dies unexpectedly.
 pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
     let run_dir = directory::lock_and_empty(&args.dir)?;
-    let mut all = Vec::new();
-    let result = systems(args, &run_dir, &mut all).await;
-    if result.is_ok() || !all.is_empty() {
-        report::print(args, &all);
-        write_json(args.json.as_deref(), &all)?;
-    }
-    result
-}
-
-async fn systems(args: &Args, run_dir: &RunDirectory, all: &mut Vec<SystemResults>) -> Result<(), String> {
+    println!("memory columns in MiB: total PSS, heap, executable, shared memory; CPU in percent of one core");
     for system in &args.systems {
-        eprintln!("{system}: starting three nodes");
-        let mut servers = Servers::start(&Plan::new(*system, &args.config), run_dir).await?;
-        let mut figures = measure_idle(args, &servers).await?;
-        let result = measure_filled(args, &mut servers, &mut figures).await;
-        all.push(figures);
-        result?;
+        let mut servers = Servers::start(&Plan::new(*system, &args.config), &run_dir).await?;
+        println!("\n{system}: idle for {} s", args.idle_seconds);
+        for (node, usage) in idle::measure(&servers, Duration::from_secs(args.idle_seconds)).await?.iter().enumerate() {
+            for process in &usage.processes {
+                println!("{}   CPU {:>5.2}", memory_row(node, process.name, process.memory), process.cpu_percent);
+            }
+            println!("{}   CPU {:>5.2}", memory_row(node, "all", usage.memory()), usage.cpu_percent());
+        }
+        if args.keys > 0 {
+            fill::fill(&servers, args).await?;
+            restart::restart_nodes(&mut servers, args.restarts).await?;
+        }
         servers.stop().await?;
     }
     Ok(())
 }
 
-async fn measure_idle(args: &Args, servers: &Servers) -> Result<SystemResults, String> {
-    let time = Duration::from_secs(args.idle_seconds);
-    eprintln!("  idle for {time:?}");
-    Ok(SystemResults {
-        system: servers.api,
-        idle_ms: args.idle_seconds * 1000,
-        idle: idle::measure(servers, time).await?,
-        kills_empty: Vec::new(),
-        filled: None,
-        restarts: Vec::new(),
-        kills_filled: Vec::new(),
-    })
-}
-
-async fn measure_filled(args: &Args, servers: &mut Servers, figures: &mut SystemResults) -> Result<(), String> {
-    if args.keys == 0 {
-        return Ok(());
-    }
-    eprintln!("  killing the leader's daemons, {} rounds", args.rounds);
-    figures.kills_empty = restart::kill_daemons(servers, args.rounds, "empty-").await?;
-    eprintln!("  writing {} keys", args.keys);
-    figures.filled = Some(fill::fill(servers, args).await?);
-    eprintln!("  restarting nodes {} times", 2 * args.restarts);
-    figures.restarts = restart::restart_nodes(servers, args.restarts).await?;
-    eprintln!("  killing the leader's daemons, {} rounds", args.rounds);
-    figures.kills_filled = restart::kill_daemons(servers, args.rounds, "filled-").await?;
-    Ok(())
+/// Formats the memory of one process, or of several, of the node with the given index.
+fn memory_row(node: usize, name: &str, memory: Memory) -> String {
+    let columns = [memory.pss_kib, memory.anon_kib, memory.file_kib, memory.shmem_kib];
+    format!("  {:<6} {name:<11}{}", node + 1, columns.map(|kib| format!(" {:>7.1}", kib as f64 / 1024.0)).concat())
 }

@@ -1,10 +1,8 @@
-//! Measures how long nodes and daemons take to serve again after being stopped or killed.
+//! Measures how long nodes take to serve again after being stopped or killed.
 
 use crate::system::{Client, Servers, Stop};
-use mareedb_testbed::cluster::DAEMONS;
-use mareedb_testbed::failover::{Failure, Role, Round, fail_daemon};
-use mareedb_testbed::load::{Load, Plan, check, micros};
-use serde::Serialize;
+use mareedb_testbed::failover::median_and_max_ms;
+use mareedb_testbed::load::micros;
 use std::time::{Duration, Instant};
 
 /// Maximum time for a restarted node to serve requests.
@@ -12,39 +10,22 @@ const RESTART_LIMIT: Duration = Duration::from_secs(60);
 /// Interval between attempts to read from a restarted node.
 const RETRY: Duration = Duration::from_millis(5);
 
-/// One restart of a node.
-#[derive(Debug, Serialize)]
-pub struct Restart {
-    /// Index of the node.
-    pub node: usize,
-    /// Whether the node was stopped with SIGTERM, as opposed to having all its processes killed.
-    pub graceful: bool,
-    /// Time until all of the node's processes had exited.
-    pub end_us: u64,
-    /// Time from starting the node until it served a linearizable read.
-    pub read_us: u64,
-}
-
-/// Restarts nodes in turn. Each of the `times` iterations stops a node once gracefully and once with SIGKILL.
+/// Restarts nodes in turn, `times` times after a graceful stop and as often after SIGKILL. Prints the time from the
+/// start of a node until it serves a linearizable read.
 ///
 /// # Errors
 /// Returns an error if a node does not serve requests after its restart.
-pub async fn restart_nodes(servers: &mut Servers, times: u32) -> Result<Vec<Restart>, String> {
-    let mut all = Vec::new();
-    for time in 0..times as usize {
-        for stop_mode in [Stop::Graceful, Stop::Kill] {
-            let node = time % servers.count();
-            let started = Instant::now();
-            servers.stop_node(node, stop_mode).await?;
-            let end_us = micros(started.elapsed());
+pub async fn restart_nodes(servers: &mut Servers, times: u32) -> Result<(), String> {
+    let mut kinds = [(Stop::Graceful, "stopped", Vec::new()), (Stop::Kill, "killed", Vec::new())];
+    for node in (0..servers.count()).cycle().take(times as usize) {
+        for (stop_mode, _, delays) in &mut kinds {
+            servers.stop_node(node, *stop_mode).await?;
             // Wait until the other nodes serve without this one, so that it has log entries to catch up on.
             await_read(servers, (node + 1) % servers.count()).await?;
             let started = Instant::now();
             servers.start_node(node)?;
             await_read(servers, node).await?;
-            let read_us = micros(started.elapsed());
-            eprintln!("  node {node}, {stop_mode:?}: serving again after {} ms", read_us / 1000);
-            all.push(Restart { node, graceful: stop_mode == Stop::Graceful, end_us, read_us });
+            delays.push(micros(started.elapsed()));
             if let Some(cluster) = servers.cluster() {
                 cluster.await_healthy(RESTART_LIMIT).await?;
             }
@@ -53,7 +34,11 @@ pub async fn restart_nodes(servers: &mut Servers, times: u32) -> Result<Vec<Rest
             }
         }
     }
-    Ok(all)
+    for (_, verb, delays) in kinds.iter().filter(|_| times > 0) {
+        let (median, maximum) = median_and_max_ms(delays.iter());
+        println!("  a {verb} node serves a linearizable read after {median:.0} ms (median), {maximum:.0} (maximum)");
+    }
+    Ok(())
 }
 
 /// Waits until a node serves a linearizable read.
@@ -71,40 +56,4 @@ async fn await_read(servers: &Servers, node: usize) -> Result<(), String> {
             Err(_) => tokio::time::sleep(RETRY).await,
         }
     }
-}
-
-/// Kills each of the leader's daemons in turn under a light load. Does nothing for etcd, which has no daemons.
-///
-/// # Errors
-/// Returns an error if a daemon does not restart or a write is lost.
-pub async fn kill_daemons(servers: &Servers, rounds: u32, prefix: &str) -> Result<Vec<Round>, String> {
-    let Some(cluster) = servers.cluster() else {
-        return Ok(Vec::new());
-    };
-    let load = Load::start(Plan {
-        targets: cluster.nodes.iter().map(|node| node.rest()).collect(),
-        clients: 6,
-        rate: 100,
-        value_bytes: 84,
-        prefix: prefix.into(),
-    });
-    let mut all = Vec::new();
-    for _ in 0..rounds {
-        for daemon in DAEMONS {
-            let round = fail_daemon(cluster, &load, daemon, Role::Leader, Failure::Crash);
-            all.push(round.await?);
-        }
-    }
-    let plan = load.plan().clone();
-    let summary = load.stop().await;
-    let verdict = check(&plan, &summary, cluster.nodes[0].rest()).await?;
-    if verdict.lost.is_empty() && verdict.twice.is_empty() && summary.failures.is_empty() {
-        return Ok(all);
-    }
-    Err(format!(
-        "{} writes were lost, {} applied twice, {} failed",
-        verdict.lost.len(),
-        verdict.twice.len(),
-        summary.failures.len()
-    ))
 }

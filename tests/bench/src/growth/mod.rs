@@ -7,14 +7,12 @@ mod cores;
 mod queue;
 mod report;
 
-use crate::output::write_json;
 use crate::system::bulk::{self, BulkLoad};
 use crate::system::{Api, GrpcClient, Operation, Plan, Servers, Stats, Workload, connect, measure_with};
 use clap::builder::RangedU64ValueParser;
 use cores::Cores;
 use mareedb_testbed::directory::{self, RunDirectory};
 use queue::FirstLookup;
-use serde::Serialize;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -63,26 +61,21 @@ pub struct Args {
     /// Directory for data and logs. It is emptied before the run and after a successful run.
     #[arg(long, default_value = "target/growth")]
     pub dir: PathBuf,
-    /// Write all results to this file as JSON.
-    #[arg(long)]
-    pub json: Option<PathBuf>,
 }
 
 /// Size of the data set at one stage.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stage {
     keys: u64,
     deletions: u64,
 }
 
 /// Result of one workload.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 struct Row {
-    #[serde(flatten)]
     stage: Stage,
     cores: u32,
     load: String,
-    #[serde(flatten)]
     figures: Stats,
 }
 
@@ -104,7 +97,6 @@ pub async fn run(args: &Args) -> Result<(), String> {
     }
     if result.is_ok() || !results.loads.is_empty() {
         report::print(args, &results);
-        write_json(args.json.as_deref(), &results)?;
     }
     result?;
     match results.loads.iter().map(|row| row.figures.errors).sum::<u64>() {
@@ -114,17 +106,15 @@ pub async fn run(args: &Args) -> Result<(), String> {
 }
 
 /// Result of [`queue::measure_first_lookup`].
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 struct LookupRow {
-    #[serde(flatten)]
     stage: Stage,
     cores: u32,
-    #[serde(flatten)]
     look: FirstLookup,
 }
 
 /// All results.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Default)]
 struct Results {
     loads: Vec<Row>,
     first_looks: Vec<LookupRow>,
@@ -236,14 +226,8 @@ impl Run<'_> {
             self.results.first_looks.push(LookupRow { stage, cores: number, look });
             for operation in OPERATIONS {
                 let workload = Workload {
-                    operation,
-                    clients: self.args.clients,
-                    grpc: GrpcClient::Minimal,
-                    rate: 0,
-                    time,
-                    value_bytes: VALUE_BYTES,
-                    keys: stage.keys,
                     key: bulk::scattered_key,
+                    ..Workload::new(operation, self.args.clients, time, VALUE_BYTES, stage.keys)
                 };
                 let mut clients = connect(&self.servers, &workload).await?;
                 let figures = measure_with(&mut clients, &self.servers, &workload, WARM_UP).await?;
@@ -261,14 +245,9 @@ impl Run<'_> {
 /// Checks that a sample of keys from the whole data set exists. Missing keys would make reads appear faster.
 async fn check_keys(servers: &Servers, keys: u64) -> Result<(), String> {
     let node = &servers.cluster().ok_or("this benchmark requires a Maree-DB cluster")?.nodes[0];
-    let mut client = node.client();
     for part in 0..100 {
         let key = bulk::scattered_key(keys * part / 100);
-        let response = client.get(&format!("/v1/kv/{key}")).await;
-        let status = response.map_err(|error| error.to_string())?.status;
-        if status != 200 {
-            return Err(format!("key {key} was written, but reading it returned {status}"));
-        }
+        node.get_json(&format!("/v1/kv/{key}")).await.map_err(|reason| format!("cannot read key {key}: {reason}"))?;
     }
     Ok(())
 }

@@ -1,15 +1,13 @@
 //! A queue workload, which appends keys at the tail and deletes them at the head.
 
 use crate::system::bulk::{self, BulkLoad, scattered_key};
-use crate::system::{GrpcClient, QUEUE, Servers, Stats};
+use crate::system::{GrpcClient, QUEUE, Servers, Stats, check_status};
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::http::Client;
 use mareedb_testbed::load::{histogram, micros};
-use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::cell::Cell;
-use std::fmt::Write;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -53,13 +51,7 @@ pub(super) async fn delete(servers: &Servers, keys: u64) -> Result<(), String> {
                 if from >= keys {
                     return Ok::<_, String>(());
                 }
-                let body = deletions(from..(from + TXN_OPERATIONS).min(keys));
-                let path = "/v1/txn?encoding=utf8";
-                let result = client.request(Method::POST, path, &[], body.into(), REQUEST_TIMEOUT);
-                let result = result.await.map_err(|error| error.to_string())?;
-                if result.status != 200 {
-                    return Err(format!("deletion failed: {}: {}", result.status, result.json()));
-                }
+                delete_keys(&mut client, from..(from + TXN_OPERATIONS).min(keys)).await?;
             }
         });
     }
@@ -69,18 +61,16 @@ pub(super) async fn delete(servers: &Servers, keys: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the JSON body of a transaction that deletes the given keys.
-fn deletions(numbers: Range<u64>) -> String {
-    let mut body = String::from(r#"{"success":["#);
-    for number in numbers.clone() {
-        let comma = if number == numbers.start { "" } else { "," };
-        let _ = write!(body, r#"{comma}{{"delete":{{"key":"{}"}}}}"#, key(number));
-    }
-    body + "]}"
+/// Deletes the keys with these numbers in one transaction.
+async fn delete_keys(client: &mut Client, numbers: Range<u64>) -> Result<(), String> {
+    let deletions: Vec<Value> = numbers.map(|number| json!({"delete": {"key": key(number)}})).collect();
+    let body = json!({"success": deletions}).to_string();
+    let response = client.request(Method::POST, "/v1/txn?encoding=utf8", &[], body.into(), REQUEST_TIMEOUT).await;
+    check_status(response)
 }
 
 /// Timings of the first lookup of the queue's head after the queue changed or the nodes started.
-#[derive(Clone, Copy, Debug, Default, Serialize)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct FirstLookup {
     /// Time until the key was found.
     pub(super) found_ms: f64,
@@ -167,29 +157,8 @@ pub(super) async fn consume(servers: &Servers, first: &mut u64, time: Duration) 
         let response = read(&mut client, &lookup_path).await?;
         latencies.saturating_record(micros(started.elapsed()).max(1));
         check_first(&response, *first)?;
-        let body = deletions(*first..*first + 1);
-        let path = "/v1/txn?encoding=utf8";
-        let result = client.request(Method::POST, path, &[], body.into(), REQUEST_TIMEOUT);
-        let result = result.await.map_err(|error| error.to_string())?;
-        if result.status != 200 {
-            return Err(format!("deletion failed: {}: {}", result.status, result.json()));
-        }
+        delete_keys(&mut client, *first..*first + 1).await?;
         *first += 1;
     }
     Ok(Stats::new(&latencies, time, (before, servers.resource_usage()), 0))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_transaction_deletes_its_keys() {
-        let body: Value = serde_json::from_str(&deletions(7..9)).unwrap();
-        let expected = serde_json::json!({"success": [
-            {"delete": {"key": "job-000000000007"}},
-            {"delete": {"key": "job-000000000008"}},
-        ]});
-        assert_eq!(body, expected);
-    }
 }

@@ -3,7 +3,6 @@
 use super::{Args, LOADS, Results, Row, Stage};
 
 /// Prints one line per workload and CPU count, with a group of columns for each stage.
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub(super) fn print(args: &Args, results: &Results) {
     let rows = &results.loads;
     let mut stages: Vec<Stage> = rows.iter().map(|row| row.stage).collect();

@@ -82,7 +82,6 @@ impl Anomalies {
 ///
 /// # Errors
 /// Returns an error if a program does not start, an object or event is lost, or Maree-DB elects a leader.
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub async fn run(args: &Args) -> Result<(), String> {
     if let Some(other) = args.systems.iter().find(|api| !api.is_etcd_protocol()) {
         return Err(format!("Kubernetes needs etcd's protocol; remove {other} from --systems"));
@@ -153,7 +152,6 @@ async fn kill_and_observe(
     Ok(Sample { victim, create_stall, watch_stall, has_election })
 }
 
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 fn print_row(api: Api, victim: Option<&str>, samples: &[Sample]) {
     let samples = || samples.iter().filter(|sample| sample.victim == victim);
     let columns = |stall: fn(&Sample) -> Duration| {
@@ -171,7 +169,6 @@ fn print_row(api: Api, victim: Option<&str>, samples: &[Sample]) {
 
 /// Stops creating objects, and compares kubectl's output with the store. A create may fail, because kube-apiserver does
 /// not retry a write whose connection broke.
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 async fn verify(servers: &Servers, creator: Creator, mut watcher: Kubectl) -> Result<(), String> {
     let (submitted, acknowledged) = creator.finish().await?;
     let stored = stored_names(servers).await?;

@@ -109,7 +109,6 @@ impl Objects {
 ///
 /// # Errors
 /// Returns an error if kube-apiserver does not become ready, a list is wrong, or a process dies without being killed.
-#[allow(clippy::print_stdout, reason = "the test prints its results")]
 pub async fn run(args: &Args) -> Result<(), String> {
     let (executables, dir) = (find_executables(&args.kubernetes)?, lock_and_empty(&args.dir)?);
     let limits = Limits { cores: None, memory_bytes: Some(u64::from(args.memory_mib) << 20) };

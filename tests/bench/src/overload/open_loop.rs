@@ -9,11 +9,11 @@ use crate::outcome::Outcome;
 use bytes::{Buf, Bytes};
 use hdrhistogram::Histogram;
 use mareedb_api::v1;
-use mareedb_testbed::load::histogram;
+use mareedb_testbed::load::{histogram, micros};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::net::TcpStream;
@@ -63,7 +63,7 @@ impl Default for Counts {
 
 impl Counts {
     fn count(&mut self, outcome: Outcome, delay: Duration) {
-        let us = u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
+        let us = micros(delay);
         match outcome {
             Outcome::Accepted => {
                 self.accepted += 1;
@@ -102,7 +102,6 @@ struct Shared {
     keys: u64,
     value: Bytes,
     number: AtomicU64,
-    outstanding: AtomicUsize,
     counts: Mutex<Counts>,
 }
 
@@ -125,7 +124,6 @@ impl OpenLoop {
             keys: args.keys.max(1),
             value: vec![b'v'; args.value_bytes].into(),
             number: AtomicU64::new(0),
-            outstanding: AtomicUsize::new(0),
             counts: Mutex::default(),
         });
         let interval = Duration::from_secs_f64(args.connections as f64 / rate.max(1.0));
@@ -140,11 +138,6 @@ impl OpenLoop {
     /// Returns and resets the counts.
     pub fn take(&self) -> Counts {
         std::mem::take(&mut *self.shared.counts.lock().expect("not poisoned"))
-    }
-
-    /// Returns the number of requests that await a response.
-    pub fn outstanding(&self) -> usize {
-        self.shared.outstanding.load(Ordering::Relaxed)
     }
 
     /// Stops sending and waits for all responses.
@@ -197,7 +190,7 @@ impl Connection {
                     } else {
                         let due = started.elapsed().as_nanos() / interval.as_nanos().max(1);
                         let due = u64::try_from(due).unwrap_or(u64::MAX);
-                        self.start_requests(due - scheduled)?;
+                        self.start_requests(due - scheduled);
                         scheduled = due;
                     }
                     self.send().and_then(|()| self.check_oldest())
@@ -210,7 +203,7 @@ impl Connection {
     }
 
     /// Starts as many of the `due` requests as the limits allow, and counts the rest as unsent.
-    fn start_requests(&mut self, due: u64) -> Result<(), String> {
+    fn start_requests(&mut self, due: u64) {
         let now = Instant::now();
         let mut sent = 0;
         while sent < due && self.http2.outstanding() < self.shared.outstanding_max {
@@ -230,11 +223,9 @@ impl Connection {
             self.http2.call("/mareedb.v1.Kv/Put", &put, now);
             sent += 1;
         }
-        self.shared.outstanding.fetch_add(usize::try_from(sent).unwrap_or(0), Ordering::Relaxed);
         let mut counts = self.shared.counts.lock().expect("not poisoned");
         counts.sent += sent;
         counts.unsent += due - sent;
-        Ok(())
     }
 
     fn send(&mut self) -> io::Result<()> {
@@ -256,13 +247,9 @@ impl Connection {
             Err(error) => return Err(error),
         };
         let now = Instant::now();
-        let shared = &self.shared;
-        let mut counts = shared.counts.lock().expect("not poisoned");
+        let mut counts = self.shared.counts.lock().expect("not poisoned");
         self.http2
-            .receive(&input[..bytes], |started, outcome| {
-                shared.outstanding.fetch_sub(1, Ordering::Relaxed);
-                counts.count(outcome, now - started);
-            })
+            .receive(&input[..bytes], |started, outcome| counts.count(outcome, now - started))
             .map_err(io::Error::other)
     }
 
@@ -277,14 +264,8 @@ impl Connection {
     }
 
     async fn reconnect(&mut self) -> Result<(), String> {
-        {
-            let shared = &self.shared;
-            let mut counts = shared.counts.lock().expect("not poisoned");
-            self.http2.fail_all(|_, outcome| {
-                shared.outstanding.fetch_sub(1, Ordering::Relaxed);
-                counts.count(outcome, Duration::ZERO);
-            });
-        }
+        let counts = &self.shared.counts;
+        self.http2.fail_all(|_, outcome| counts.lock().expect("not poisoned").count(outcome, Duration::ZERO));
         *self = Connection::connect(self.shared.clone(), self.addr).await?;
         Ok(())
     }

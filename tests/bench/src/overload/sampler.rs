@@ -4,14 +4,14 @@ use crate::system::{Process, Servers};
 use crate::usage::Memory;
 use mareedb_testbed::cluster::Cluster;
 use mareedb_testbed::http::json_u64;
-use serde::Serialize;
+use std::fmt;
 use std::time::Duration;
 
 /// Timeout for a node's status request, which can be slow under overload.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// The state of all nodes at one time.
-#[derive(Debug, Serialize)]
+#[derive(Debug)]
 pub struct Sample {
     /// Memory (PSS) of each process of each node, in KiB.
     pub pss_kib: Vec<Vec<(&'static str, u64)>>,
@@ -69,5 +69,12 @@ impl Sample {
     pub fn largest_kib(&self, name: &str) -> u64 {
         let all = self.pss_kib.iter().flatten();
         all.filter(|(this, _)| *this == name).map(|(_, kib)| *kib).max().unwrap_or(0)
+    }
+}
+
+impl fmt::Display for Sample {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "largest node {:>4} MiB; leader {:?}", self.largest_node_kib() / 1024, self.leader)?;
+        if self.replaced.is_empty() { Ok(()) } else { write!(f, "; REPLACED {:?}", self.replaced) }
     }
 }

@@ -3,12 +3,12 @@
 
 use super::checked_load::{CheckedLoad, Counts, SLOTS, boundary};
 use super::{await_partitions, cli, is_settled, split};
+use crate::local::this_server;
 use crate::output::to_text;
 use mareedb_api::v1::PartitionStatus;
 use mareedb_testbed::cluster::{Cluster, Node, Options};
 use mareedb_testbed::directory::RunDirectory;
 use mareedb_testbed::net::Network;
-use mareedb_testbed::process::sibling_executable;
 use nix::sys::signal::Signal;
 use std::time::{Duration, Instant};
 
@@ -98,12 +98,8 @@ async fn spread(nodes: &mut [Node]) -> Result<(), String> {
 
 pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
     let network = Network::new(NODES).map_err(to_text)?;
-    let options = Options {
-        server: sibling_executable("maree-db-server").map_err(to_text)?,
-        dir: dir.path().to_owned(),
-        hosts: Vec::new(),
-        config: String::new(),
-    };
+    let options =
+        Options { server: this_server()?, dir: dir.path().to_owned(), hosts: Vec::new(), config: String::new() };
     let mut cluster = Cluster::prepare_at(&options, network.placements()).map_err(to_text)?;
     let endpoints: Vec<String> = cluster.nodes.iter().map(Node::grpc).collect();
     let mut new = cluster.nodes.pop().ok_or("there is no spare node to add")?;

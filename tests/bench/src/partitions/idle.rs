@@ -37,7 +37,7 @@ async fn print_idle_usage(servers: &Servers, label: &str, seconds: u64) -> Resul
     let all = figures(mean(&IdleNode::cpu_percent), mean(&|node| node.memory().pss_kib as f64));
     println!("{label}, per node: {all}");
     for (at, process) in nodes[0].processes.iter().enumerate() {
-        let cpu = mean(&|node| node.processes[at].cpu_percent());
+        let cpu = mean(&|node| node.processes[at].cpu_percent);
         let kib = mean(&|node| node.processes[at].memory.pss_kib as f64);
         println!("  {:<11} {}", process.name, figures(cpu, kib));
     }

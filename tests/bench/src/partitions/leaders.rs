@@ -3,7 +3,7 @@
 
 use super::{await_partitions, is_settled, split};
 use crate::output::to_text;
-use crate::system::{Api, GrpcClient, Operation, Plan, Servers, Workload, connect, key, measure_with};
+use crate::system::{Api, Operation, Plan, Servers, Workload, connect, key, measure_with};
 use mareedb_testbed::control_group::Limits;
 use mareedb_testbed::directory::RunDirectory;
 use std::time::Duration;
@@ -28,16 +28,7 @@ pub(super) struct Args {
 
 /// Prints the write throughput and how much of its CPU quota each node uses.
 async fn print_writes(servers: &Servers, args: &Args, label: &str) -> Result<(), String> {
-    let workload = Workload {
-        operation: Operation::Put,
-        clients: args.clients,
-        grpc: GrpcClient::Minimal,
-        rate: 0,
-        time: Duration::from_secs(args.seconds),
-        value_bytes: 256,
-        keys: KEYS,
-        key,
-    };
+    let workload = Workload::new(Operation::Put, args.clients, Duration::from_secs(args.seconds), 256, KEYS);
     let cpu = || -> Vec<Duration> {
         let of_node = |node: Vec<(_, u32)>| node.iter().filter_map(|(_, pid)| crate::usage::cpu(*pid)).sum();
         servers.all_processes().into_iter().map(of_node).collect()

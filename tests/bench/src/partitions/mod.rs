@@ -1,8 +1,6 @@
 //! `maree-db-bench partitions`: measures the idle cost of partitions, scaling with more leaders, and the client impact
 //! of partition changes.
 
-#![allow(clippy::print_stdout, reason = "the benchmark prints its results")]
-
 mod changes;
 mod checked_load;
 mod idle;
@@ -14,7 +12,6 @@ use mareedb_testbed::cluster::Node;
 use mareedb_testbed::directory::lock_and_empty;
 use mareedb_testbed::process::sibling_executable;
 use std::path::PathBuf;
-
 use std::time::{Duration, Instant};
 
 /// Maximum time to wait for partitions to settle.

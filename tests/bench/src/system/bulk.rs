@@ -4,7 +4,6 @@ use super::{Api, Client, GrpcClient, Servers};
 use crate::output::to_text;
 use crate::usage::disk_bytes;
 use bytes::Bytes;
-use mareedb_testbed::load::micros;
 use std::io::Read;
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -170,8 +169,8 @@ fn splitmix64(number: u64) -> u64 {
 }
 
 /// Waits until the data size stops changing, which indicates that flushes and compactions have finished. Returns the
-/// time taken in microseconds, or `None` if it exceeds `limit`.
-pub async fn await_settled(servers: &Servers, limit: Duration) -> Option<u64> {
+/// time taken, or `None` if it exceeds `limit`.
+pub async fn await_settled(servers: &Servers, limit: Duration) -> Option<Duration> {
     let sizes = || -> Vec<u64> { (0..servers.count()).map(|node| disk_bytes(&servers.data_and_log(node).0)).collect() };
     let started = Instant::now();
     let mut last = sizes();
@@ -183,7 +182,7 @@ pub async fn await_settled(servers: &Servers, limit: Duration) -> Option<u64> {
             last = now;
             since = Instant::now();
         } else if since.elapsed() >= SETTLED_AFTER {
-            return Some(micros(since - started));
+            return Some(since - started);
         }
     }
     None

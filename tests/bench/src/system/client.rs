@@ -5,14 +5,14 @@ use crate::http2::{Http2, MESSAGE_HEADER};
 use crate::outcome::Outcome;
 use ::http::uri::PathAndQuery;
 use bytes::{Bytes, BytesMut};
+use clap::ValueEnum;
 use mareedb_api::keys::after_prefix;
 use mareedb_api::{etcd, v1};
 use mareedb_client::{Channel, Io};
-use mareedb_testbed::http::{self, percent_encode};
+use mareedb_testbed::http;
 use mareedb_testbed::tls::security;
 use prost::Message;
-use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
@@ -22,7 +22,7 @@ pub(super) const ETCD_RANGE: &str = "/etcdserverpb.KV/Range";
 pub(super) const ETCD_TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// A system and one of its APIs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Api {
     /// Maree-DB over gRPC.
@@ -42,18 +42,12 @@ impl Api {
 }
 impl fmt::Display for Api {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Api::MareeGrpc => "maree-grpc",
-            Api::MareeRest => "maree-rest",
-            Api::MareeEtcd => "maree-etcd",
-            Api::Etcd => "etcd",
-        })
+        f.pad(self.to_possible_value().ok_or(fmt::Error)?.get_name())
     }
 }
 
 /// A gRPC client implementation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, clap::ValueEnum)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum GrpcClient {
     /// The benchmark's own client, which uses little of the CPU that clients and servers share.
     Minimal,
@@ -64,11 +58,7 @@ pub enum GrpcClient {
 }
 impl fmt::Display for GrpcClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            GrpcClient::Minimal => "minimal",
-            GrpcClient::Tonic => "tonic",
-            GrpcClient::Rust => "rust",
-        })
+        f.pad(self.to_possible_value().ok_or(fmt::Error)?.get_name())
     }
 }
 
@@ -132,7 +122,7 @@ impl Client {
             Api::MareeRest if let Connection::Rest(_, Some(client)) = &mut self.connection => {
                 with_timeout(client.send("PUT", &key, &value)).await
             }
-            Api::MareeRest => check_status(self.rest()?.put(&key, &value).await).map(drop),
+            Api::MareeRest => check_status(self.rest()?.put(&key, &value).await),
             Api::Etcd | Api::MareeEtcd => {
                 let key = key.into();
                 let request = etcd::PutRequest { key, value, ..etcd::PutRequest::default() };
@@ -171,10 +161,7 @@ impl Client {
             Api::MareeRest if let Connection::Rest(_, Some(client)) = &mut self.connection => {
                 with_timeout(client.send("GET", &key, &[])).await
             }
-            Api::MareeRest => {
-                let response = self.rest()?.get(&format!("/v1/kv/{key}")).await;
-                check_status(response).map(drop)
-            }
+            Api::MareeRest => check_status(self.rest()?.get(&format!("/v1/kv/{key}")).await),
             Api::Etcd | Api::MareeEtcd => {
                 let request = etcd::RangeRequest {
                     key: key.into(),
@@ -203,7 +190,7 @@ impl Client {
                 }
                 self.call::<_, v1::RangeResponse>("/mareedb.v1.Kv/Range", request).await
             }
-            Api::MareeRest => scan_pages(self.rest()?, &from, limit).await,
+            Api::MareeRest => Err("scans can be benchmarked only over gRPC".into()),
             Api::Etcd | Api::MareeEtcd => {
                 let request = etcd::RangeRequest {
                     key: from.into(),
@@ -404,86 +391,8 @@ fn to_text(status: tonic::Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
-/// Returns the response if its status is 200, and otherwise an error that contains its body.
-fn check_status(response: Result<http::Response, http::RequestError>) -> Result<http::Response, String> {
+/// Returns an error with the body of a response unless its status is 200.
+pub(crate) fn check_status(response: Result<http::Response, http::RequestError>) -> Result<(), String> {
     let response = response.map_err(|error| error.to_string())?;
-    if response.status == 200 {
-        return Ok(response);
-    }
-    Err(format!("{}: {}", response.status, response.json()))
-}
-
-/// The parts of a page that [`scan_pages`] needs.
-#[derive(Deserialize)]
-struct Page {
-    items: Vec<IgnoredAny>,
-    next_page_token: Option<String>,
-}
-
-/// Reads pages until it has received `limit` items or reached the last page.
-async fn scan_pages(client: &mut http::Client, from: &str, limit: u32) -> Result<(), String> {
-    let mut left = u64::from(limit);
-    let mut token = String::new();
-    loop {
-        let path =
-            format!("/v1/kv?start={from}&end=l&limit={left}&encoding=utf8&page_token={}", percent_encode(&token));
-        let response = check_status(client.get(&path).await)?;
-        let page: Page = serde_json::from_slice(&response.body).map_err(|error| error.to_string())?;
-        left = left.saturating_sub(page.items.len() as u64);
-        match page.next_page_token {
-            Some(next) if left > 0 => token = next,
-            _ => return Ok(()),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::sync::{Arc, Mutex};
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-    /// Starts a server that responds with `bodies` in order. Returns its address and the request lines that it
-    /// receives.
-    async fn serve_bodies(bodies: &'static [&'static str]) -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let addr = listener.local_addr().unwrap();
-        let requests = Arc::new(Mutex::new(Vec::new()));
-        let received = requests.clone();
-        tokio::spawn(async move {
-            let (mut stream, _) = listener.accept().await.unwrap();
-            for body in bodies {
-                let mut request = Vec::new();
-                while !request.ends_with(b"\r\n\r\n") {
-                    request.push(stream.read_u8().await.unwrap());
-                }
-                let line = String::from_utf8_lossy(&request);
-                received.lock().unwrap().push(line.lines().next().unwrap_or_default().to_owned());
-                let len = body.len();
-                let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {len}\r\n\r\n{body}");
-                stream.write_all(response.as_bytes()).await.unwrap();
-            }
-        });
-        (addr, requests)
-    }
-
-    #[tokio::test]
-    async fn a_scan_over_rest_follows_the_pages_until_it_has_its_items() {
-        let pages = &[r#"{"items": [{}, {}], "next_page_token": "a="}"#, r#"{"items": [{}], "next_page_token": "b"}"#];
-        let (addr, requests) = serve_bodies(pages).await;
-        let mut client = http::Client::new(addr);
-        scan_pages(&mut client, "key-1", 3).await.unwrap();
-        let requests = requests.lock().unwrap().clone();
-        assert_eq!(requests.len(), 2);
-        assert!(requests[0].contains("limit=3&") && requests[0].contains("page_token= "), "{requests:?}");
-        assert!(requests[1].contains("limit=1&") && requests[1].contains("page_token=a%3D "), "{requests:?}");
-    }
-
-    #[tokio::test]
-    async fn a_scan_over_rest_ends_with_the_last_page() {
-        let (addr, requests) = serve_bodies(&[r#"{"items": [{}], "next_page_token": null}"#]).await;
-        let mut client = http::Client::new(addr);
-        scan_pages(&mut client, "key-1", 3).await.unwrap();
-        assert_eq!(requests.lock().unwrap().len(), 1);
-    }
+    if response.status == 200 { Ok(()) } else { Err(format!("{}: {}", response.status, response.json())) }
 }

@@ -12,15 +12,14 @@ mod uncached;
 mod update;
 mod workload;
 
+pub(crate) use client::check_status;
 pub use client::{Api, Client, GrpcClient};
 pub use servers::{Plan, Process, Servers, Stop, check_installed};
 pub use workload::{Operation, QUEUE, Stats, Workload, connect, connect_to, fill, key, measure, measure_with};
 
-use crate::output::write_json;
 use clap::builder::RangedU64ValueParser;
 use mareedb_testbed::control_group::Limits;
 use mareedb_testbed::directory::{self, RunDirectory};
-use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
 use uncached::Uncached;
@@ -55,10 +54,6 @@ pub struct Args {
     /// linearizable.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub max_staleness_ms: Option<u64>,
-    /// Total requests per second, on a fixed schedule (open loop). Use 0 to send each request as soon as the previous
-    /// one completes.
-    #[arg(long, default_value_t = 0)]
-    pub rate: u32,
     /// Measurement time per workload in seconds, after a warm-up of one fifth of that time.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: u64,
@@ -105,9 +100,6 @@ pub struct Args {
     /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/system")]
     pub dir: PathBuf,
-    /// Write all results to this file as JSON.
-    #[arg(long)]
-    pub json: Option<PathBuf>,
 }
 
 /// Nodes that clients are connected to.
@@ -138,13 +130,12 @@ impl Args {
 }
 
 /// Result of one workload on one system in one repetition.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug)]
 struct Row {
     system: Api,
     load: Operation,
     clients: usize,
     grpc: GrpcClient,
-    #[serde(flatten)]
     figures: Stats,
 }
 
@@ -194,7 +185,6 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let result = repetitions(args, &run_dir, &mut rows).await;
     if result.is_ok() || !rows.is_empty() {
         print_table(args, &rows);
-        write_json(args.json.as_deref(), &rows)?;
     }
     result?;
     match rows.iter().map(|row| row.figures.errors).sum::<u64>() {
@@ -245,16 +235,8 @@ async fn run_workloads(args: &Args, servers: &Servers, repetition: usize, rows: 
         uncached = Some(Uncached::start(servers)?);
     }
     for (load, clients, grpc) in args.workloads() {
-        let workload = Workload {
-            operation: load,
-            clients,
-            grpc,
-            rate: args.rate,
-            time: Duration::from_secs(args.seconds),
-            value_bytes: args.value_bytes,
-            keys: args.keys,
-            key,
-        };
+        let time = Duration::from_secs(args.seconds);
+        let workload = Workload { grpc, ..Workload::new(load, clients, time, args.value_bytes, args.keys) };
         // Look up the leader for each workload, because leadership may have moved.
         let addrs = match args.to {
             Target::Leader => vec![servers.leader_of_keys().await?],
@@ -281,7 +263,6 @@ async fn run_workloads(args: &Args, servers: &Servers, repetition: usize, rows: 
     Ok(())
 }
 
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 fn print_table(args: &Args, rows: &[Row]) {
     println!(
         "{:<6} {:>7} {:<7}  {:<11} {:>9} {:>8} {:>8} {:>8} {:>9} {:>7}  {:>6}",

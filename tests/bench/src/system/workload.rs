@@ -6,8 +6,7 @@ use super::servers::Servers;
 use super::update::OwnedKeys;
 use bytes::Bytes;
 use hdrhistogram::Histogram;
-use mareedb_testbed::load::histogram;
-use serde::Serialize;
+use mareedb_testbed::load::{histogram, micros};
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -22,16 +21,15 @@ const WRITERS: usize = 64;
 pub const QUEUE: &str = "job-";
 
 /// The requests of a workload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Operation {
     /// Writes of a random key.
     Put,
     /// Linearizable reads of a random key.
     Get,
-    /// Linearizable scans of 100 keys.
+    /// Linearizable scans of 100 keys. Needs gRPC.
     Scan,
-    /// A comparison and a write.
+    /// A comparison and a write. Needs gRPC.
     Txn,
     /// Linearizable reads of all 100 keys with a prefix. Needs etcd's protocol.
     Prefix,
@@ -48,7 +46,7 @@ impl Operation {
     pub(crate) fn check_supported(self, api: Api) -> Result<(), String> {
         let is_supported = match self {
             Operation::Prefix | Operation::Update => api.is_etcd_protocol(),
-            Operation::Txn => api != Api::MareeRest,
+            Operation::Scan | Operation::Txn | Operation::First => api != Api::MareeRest,
             _ => true,
         };
         if is_supported { Ok(()) } else { Err(format!("the load {self} cannot run over {api}; change --loads")) }
@@ -69,7 +67,7 @@ impl fmt::Display for Operation {
     }
 }
 
-/// The type and rate of requests that clients send.
+/// The requests that clients send. Each client sends its next request when the previous one completes.
 #[derive(Clone, Debug)]
 pub struct Workload {
     /// The type of request.
@@ -78,9 +76,6 @@ pub struct Workload {
     pub clients: usize,
     /// The gRPC client implementation.
     pub grpc: GrpcClient,
-    /// Total requests per second (open loop). If 0, each client sends its next request when the previous one completes
-    /// (closed loop).
-    pub rate: u32,
     /// Measurement time, excluding the warm-up, which defaults to one fifth of it.
     pub time: Duration,
     /// Size of each value.
@@ -91,19 +86,22 @@ pub struct Workload {
     pub key: fn(u64) -> String,
 }
 
+impl Workload {
+    /// Returns a workload of the minimal client on the keys that [`fill`] writes.
+    pub fn new(operation: Operation, clients: usize, time: Duration, value_bytes: usize, keys: u64) -> Workload {
+        Workload { operation, clients, grpc: GrpcClient::Minimal, time, value_bytes, keys, key }
+    }
+}
+
 /// Results of a workload.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug)]
 pub struct Stats {
     /// Successful requests per second.
     pub ops_per_s: f64,
-    /// Median latency. In an open loop, latency is measured from the request's scheduled start.
+    /// Median latency.
     pub p50_ms: f64,
     /// 99th percentile of the latency.
     pub p99_ms: f64,
-    /// 99.9th percentile of the latency.
-    pub p999_ms: f64,
-    /// Maximum latency.
-    pub max_ms: f64,
     /// CPU time of all nodes per successful request.
     pub cpu_us_per_op: f64,
     /// Data that all nodes read from disk per successful request.
@@ -127,8 +125,6 @@ impl Stats {
             ops_per_s: latencies.len() as f64 / time.as_secs_f64(),
             p50_ms: ms(0.5),
             p99_ms: ms(0.99),
-            p999_ms: ms(0.999),
-            max_ms: latencies.max() as f64 / 1000.0,
             cpu_us_per_op: cpu.as_micros() as f64 / latencies.len() as f64,
             read_kib_per_op: read as f64 / 1024.0 / latencies.len() as f64,
             errors,
@@ -279,16 +275,9 @@ async fn run_client(
     let value = Bytes::from(vec![b'v'; workload.value_bytes]);
     let mut stats = ClientStats { latencies: histogram(), errors: 0, last_error: None };
     let mut owned = OwnedKeys::default();
-    // In an open loop, the clients' schedules are staggered.
-    let pace = (workload.rate > 0).then(|| Duration::from_secs_f64(workload.clients as f64 / f64::from(workload.rate)));
-    let mut due =
-        Instant::now() + pace.map_or(Duration::ZERO, |pace| pace.mul_f64(number as f64 / workload.clients as f64));
     loop {
-        if pace.is_some() {
-            tokio::time::sleep_until(due).await;
-        }
-        let request_start = if pace.is_some() { due } else { Instant::now() };
-        if Instant::now() >= end {
+        let request_start = Instant::now();
+        if request_start >= end {
             return (client, stats);
         }
         let choice = random.below(workload.keys);
@@ -308,17 +297,13 @@ async fn run_client(
         let now = Instant::now();
         match result {
             Ok(()) if now >= start && now <= end => {
-                let us = u64::try_from((now - request_start).as_micros()).unwrap_or(u64::MAX);
-                stats.latencies.saturating_record(us.max(1));
+                stats.latencies.saturating_record(micros(now - request_start).max(1))
             }
             Ok(()) => {}
             Err(reason) => {
                 stats.errors += 1;
                 stats.last_error = Some(reason);
             }
-        }
-        if let Some(pace) = pace {
-            due += pace;
         }
     }
 }

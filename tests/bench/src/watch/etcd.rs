@@ -61,7 +61,6 @@ pub(crate) async fn open_all(
     Ok(tasks)
 }
 
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub(super) async fn measure(args: &Args, api: Api) -> Result<(), String> {
     let dir = lock_and_empty(&args.dir)?;
     let servers = Servers::start(&Plan::new(api, ""), &dir).await?;

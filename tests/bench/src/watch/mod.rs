@@ -81,7 +81,6 @@ async fn open_all(
 
 /// Writes the hot key repeatedly, and prints the latency until all its watches have received each event. Returns
 /// the median.
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 async fn time_events(
     args: &Args,
     events: &watch::Sender<u64>,
@@ -152,9 +151,8 @@ pub async fn run(args: &Args) -> Result<(), String> {
 }
 
 /// Measures the native API of a server executable. Returns the median time until an event has reached all watches.
-#[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub(crate) async fn measure(args: &Args, server: &Path) -> Result<Duration, String> {
-    let mut local = LocalCluster::start_build(server, &args.dir).await?;
+    let mut local = LocalCluster::start(server, &args.dir).await?;
     let cluster = &mut local.cluster;
     let leader = &cluster.nodes[cluster.leader().await.ok_or("no node reports a leader")?];
     let endpoints = cluster.nodes.iter().map(|node| node.grpc()).collect();

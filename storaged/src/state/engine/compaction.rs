@@ -79,8 +79,11 @@ impl Engine {
         })?;
         let has_changed = self.with_levels(|levels| {
             let mut result = Ok(has_changed);
-            let since_flush = now().saturating_duration_since(*self.flushed_at.lock());
-            for job in compaction_policy::due(levels, since_flush) {
+            let mut jobs = compaction_policy::due(levels, self.burst.lock().has_ended(now()));
+            if jobs.is_empty() {
+                jobs.extend(self.burst.lock().next_merge(levels, now()));
+            }
+            for job in jobs {
                 match self.check_space(table::bytes(&job.inputs), Urgency::Normal) {
                     Ok(()) => return self.run(levels, job, Vec::new()).map(|()| true),
                     Err(error) => result = Err(error),
@@ -175,6 +178,8 @@ impl Engine {
             levels.replace(&ids(&job.inputs), outputs, job.level);
             levels.sink();
         })?;
+        let (read, written) = (table::bytes(&job.inputs), table::bytes(outputs));
+        tracing::debug!(level = job.level, read, written, "compacted tables");
         self.obsolete.lock().extend(job.inputs);
         Ok(())
     }

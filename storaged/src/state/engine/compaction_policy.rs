@@ -6,7 +6,7 @@
 
 use super::levels::{DEPTH, Levels, Run};
 use super::table::{FAMILIES, Table, bytes, family};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Unit tests scale all sizes down, so that small trees have several levels.
 const MIB: u64 = if cfg!(test) { 256 } else { 1 << 20 };
@@ -22,6 +22,10 @@ pub(super) const FLUSHED_RUNS: usize = if cfg!(test) { 3 } else { 16 };
 /// writes.
 const BURST_BYTES: u64 = 24 << 20;
 const BURST_PAUSE: Duration = Duration::from_secs(1);
+/// A burst of this size may have used up the levels, so they are merged when it ends.
+const LONG_BURST_BYTES: u64 = 64 << 20;
+/// The most that those merges write, which takes a few seconds.
+const BURST_MERGE_BYTES_MAX: u64 = 256 << 20;
 /// The size that a family may reach in level 1, which most compactions of level 0 rewrite.
 const FIRST_LEVEL_BYTES: u64 = 4 * MIB;
 /// Maximum number of tables that one compaction takes from a level other than 0.
@@ -35,6 +39,40 @@ const SMALL_TABLES: usize = 8;
 pub(super) struct Job {
     pub(super) inputs: Vec<Table>,
     pub(super) level: usize,
+}
+
+/// The flushes since the last pause.
+pub(super) struct Burst {
+    flushed_at: Instant,
+    /// The flushed bytes, less those that have been merged after the burst's end.
+    bytes: u64,
+}
+
+impl Burst {
+    pub(super) fn new(now: Instant) -> Burst {
+        Burst { flushed_at: now, bytes: 0 }
+    }
+
+    pub(super) fn has_ended(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.flushed_at) >= BURST_PAUSE
+    }
+
+    pub(super) fn add_flush(&mut self, bytes: u64, now: Instant) {
+        // The last flush of a long burst may follow a pause, and must not cancel its merges.
+        let earlier = if self.has_ended(now) && self.bytes < LONG_BURST_BYTES { 0 } else { self.bytes };
+        *self = Burst { flushed_at: now, bytes: (earlier + bytes).min(BURST_MERGE_BYTES_MAX) };
+    }
+
+    /// Returns the next merge that frees levels after a long burst. Reads then search fewer runs, and the next few
+    /// writes do not cause a large merge. Together, these merges write no more than the burst did.
+    pub(super) fn next_merge(&mut self, levels: &Levels, now: Instant) -> Option<Job> {
+        if !self.has_ended(now) || self.bytes < LONG_BURST_BYTES {
+            return None;
+        }
+        let job = merges(levels, [true; FAMILIES]).into_iter().find(|job| bytes(&job.inputs) <= self.bytes);
+        self.bytes = job.as_ref().map_or(0, |job| self.bytes - bytes(&job.inputs));
+        job
+    }
 }
 
 /// Returns the size of the tables that compactions write.
@@ -69,14 +107,14 @@ fn merge_into(levels: &Levels, mut inputs: Vec<Table>, level: usize) -> Job {
 }
 
 /// Returns the compactions that are due, the most urgent first.
-pub(super) fn due(levels: &Levels, since_flush: Duration) -> Vec<Job> {
+pub(super) fn due(levels: &Levels, has_burst_ended: bool) -> Vec<Job> {
     if bytes(levels.tables()) <= SMALL_TREE_BYTES {
         let is_due = levels.runs().filter(|run| !run.0.is_empty()).count() >= SMALL_TREE_RUNS;
         return Vec::from_iter(is_due.then(|| Job { inputs: levels.tables().cloned().collect(), level: DEPTH }));
     }
-    let mut jobs = merges(levels);
+    let mut jobs = merges(levels, crowded_families(levels));
     let (runs, is_burst) = (levels.flushed.len(), bytes(&levels.flushed_tables()) >= BURST_BYTES);
-    if runs >= FLUSHED_RUNS || is_burst && (2 * runs >= FLUSHED_RUNS || since_flush >= BURST_PAUSE) {
+    if runs >= FLUSHED_RUNS || is_burst && (2 * runs >= FLUSHED_RUNS || has_burst_ended) {
         let job = merge_into(levels, levels.flushed_tables(), 1);
         // Under sustained writes, level 1 must be drained first, or it would grow and be rewritten each time.
         let is_cheap = bytes(&job.inputs) <= 2 * bytes(&levels.flushed_tables());
@@ -86,19 +124,26 @@ pub(super) fn due(levels: &Levels, since_flush: Duration) -> Vec<Job> {
     jobs
 }
 
-/// Returns the merges of tables that are large compared with what they overlap in the next level, from the top down.
-/// A family has none while level 1 is free for its next table, unless most of it may have been overwritten.
-fn merges(levels: &Levels) -> Vec<Job> {
-    let (mut families, mut is_crowded) = ([0; FAMILIES], [false; FAMILIES]);
-    levels.tables().for_each(|table| families[family(table.first_key())] += bytes([table]));
-    levels.compacted[0].0.iter().for_each(|table| is_crowded[family(table.first_key())] = true);
-    let mut upper = families;
-    levels.compacted[DEPTH - 1].0.iter().for_each(|table| upper[family(table.first_key())] -= bytes([table]));
+fn family_bytes<'a>(tables: impl IntoIterator<Item = &'a Table>) -> [u64; FAMILIES] {
+    let mut families = [0; FAMILIES];
+    tables.into_iter().for_each(|table| families[family(table.first_key())] += bytes([table]));
+    families
+}
+
+/// Returns which families need merges: level 1 is not free for their next table, or most of them may have been
+/// overwritten.
+fn crowded_families(levels: &Levels) -> [bool; FAMILIES] {
+    let total = family_bytes(levels.tables());
+    let [first, last] = [0, DEPTH - 1].map(|at| family_bytes(&levels.compacted[at].0));
     // Old versions are never overwritten.
-    for at in (0..FAMILIES).filter(|at| *at != family(b"h")) {
-        is_crowded[at] |= upper[at] > CASCADE_BYTES_MAX.max(families[at] / 2);
-    }
-    let halves = families.map(ratio_in_halves);
+    let is_overwritten = |at: usize| at != family(b"h") && total[at] - last[at] > CASCADE_BYTES_MAX.max(total[at] / 2);
+    std::array::from_fn(|at| first[at] > 0 || is_overwritten(at))
+}
+
+/// Returns the merges of the crowded families' tables that are large compared with what they overlap in the next level,
+/// from the top down.
+fn merges(levels: &Levels, is_crowded: [bool; FAMILIES]) -> Vec<Job> {
+    let halves = family_bytes(levels.tables()).map(ratio_in_halves);
     let limit = |tables: &[Table]| halves[family(tables[0].first_key())] * bytes(tables) / 2;
     let mut jobs = Vec::new();
     for (level, pair) in (2..).zip(levels.compacted.windows(2)) {

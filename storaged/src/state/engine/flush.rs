@@ -82,7 +82,7 @@ impl Engine {
             return Ok(());
         }
         self.limit_runs()?;
-        *self.flushed_at.lock() = now();
+        self.burst.lock().add_flush(self.sealed_bytes(), now());
         let levels = self.levels();
         // Every lookup checks the tables of level 0, so their filters are pinned. One that overlaps nothing moves to the
         // last level instead, where it stays for long.

@@ -29,6 +29,7 @@ use super::keys;
 use crate::io::free_bytes;
 use bytes::Bytes;
 use compaction_horizon::CompactionHorizon;
+use compaction_policy::Burst;
 use levels::{Levels, Run};
 use lsm_tree::Cache;
 use mareedb_ipc::world::now;
@@ -95,8 +96,7 @@ pub(super) struct Engine {
     /// Replaced tables that snapshots may still read. Removing a file can take seconds, so readers never do it.
     obsolete: Mutex<Vec<Table>>,
     horizon: Mutex<CompactionHorizon>,
-    /// The start of the last flush.
-    flushed_at: Mutex<std::time::Instant>,
+    burst: Mutex<Burst>,
     /// Returns the free space on the directory's disk.
     free_bytes: fn(&Path) -> io::Result<u64>,
 }
@@ -127,7 +127,7 @@ impl Engine {
             compacting: Mutex::default(),
             obsolete: Mutex::default(),
             horizon: Mutex::default(),
-            flushed_at: Mutex::new(now()),
+            burst: Mutex::new(Burst::new(now())),
             free_bytes,
         })
     }

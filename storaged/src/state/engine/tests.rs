@@ -6,6 +6,7 @@ use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::os::unix::fs::FileExt;
+use std::time::Duration;
 use tempfile::TempDir;
 
 const MIB: u64 = 1 << 20;
@@ -342,9 +343,33 @@ fn a_table_that_has_nothing_but_expired_versions_is_dropped() {
 fn the_rest_of_a_burst_is_compacted_once_flushes_pause() {
     let (engine, _dir) = create();
     write_table(&engine, 0..25, Some(&vec![7; 1 << 20]));
-    let jobs =
-        [0, 5].map(|seconds| compaction_policy::due(&engine.levels(), std::time::Duration::from_secs(seconds)).len());
-    assert_eq!(jobs, [0, 1]);
+    assert_eq!([false, true].map(|has_ended| compaction_policy::due(&engine.levels(), has_ended).len()), [0, 1]);
+}
+
+#[test]
+fn only_the_end_of_a_long_burst_merges_levels_while_others_are_free() {
+    let (engine, _dir) = create();
+    write_table(&engine, 0..200, Some(&[6; 100]));
+    for revision in 1..=4 * compaction_policy::FLUSHED_RUNS as u64 {
+        write(&engine, [b"a", b"z"].map(|key| history(key, revision)), Some(b"v"));
+        flush(&engine);
+        compact(&engine);
+    }
+    let history_runs = || {
+        let has_history = |run: &&Run| run.0.iter().any(|table| table.first_key()[0] == b'h');
+        engine.levels().compacted.iter().filter(has_history).count()
+    };
+    assert_eq!(history_runs(), 4);
+
+    // Flushes of 40 MiB at these milliseconds: two short bursts, a long one that continues, and one that has ended.
+    let start = now().checked_sub(Duration::from_secs(60)).unwrap();
+    for (flushes, runs) in [(&[0, 9_000][..], 4), (&[0, 500, 3_600_000], 4), (&[0, 500, 9_000], 1)] {
+        let mut burst = Burst::new(start);
+        flushes.iter().for_each(|ms| burst.add_flush(40 * MIB, start + Duration::from_millis(*ms)));
+        *engine.burst.lock() = burst;
+        compact(&engine);
+        assert_eq!(history_runs(), runs, "{flushes:?}");
+    }
 }
 
 #[test]

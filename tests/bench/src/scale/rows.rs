@@ -91,7 +91,7 @@ impl Run<'_> {
         self.fill(NODE_LEASES, sizes.lease_versions, sizes.node_leases, None).await?;
         self.live_bytes = self.sizes.bytes();
         self.record("keys and values", Unit::Megabytes, self.live_bytes as f64 / 1e6);
-        let settle = async { while !(self.is_idle().await && self.is_idle().await) {} };
+        let settle = async { while !(self.is_idle().await && self.is_idle().await && self.is_idle().await) {} };
         if timeout(SETTLE_LIMIT, settle).await.is_err() {
             eprintln!("  the nodes are still busy, so the next figures include background work");
         }

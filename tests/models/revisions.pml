@@ -11,8 +11,10 @@
 #define STEP 2
 #define MAX(a, b) ((a) > (b) -> (a) : (b))
 
-/* The meta group. A deposed leader does not know that it was deposed. */
+/* The meta group. It has three voters: its first leader, its second leader and a witness. */
 bit meta_term;
+/* Whether the first leader voted for the second. If not, the witness did, and the first does not know that it was deposed. */
+bit old_leader_voted;
 byte last_ticket[2];
 byte ceiling[2];
 
@@ -29,8 +31,13 @@ byte listed[2];
 
 /* A request that blocks at an `end` label has failed, and its client gets an error. */
 inline take_ticket() {
+    /* The witness sends the term of its vote with the request. */
+#ifndef FAULT_WITNESS_STALE
+    issuer = meta_term && !old_leader_voted;
+#endif
     atomic {
         if
+        :: issuer == 0 && !old_leader_voted
         :: issuer = meta_term
 #ifdef FAULT_TICKET_UNCONFIRMED
         :: issuer = 0
@@ -143,6 +150,10 @@ end_deposed:
 active proctype replace_meta_leader() {
     atomic {
         meta_term = 1;
+        if
+        :: old_leader_voted = 1
+        :: skip
+        fi;
         ceiling[1] = ceiling[0];
 #ifndef FAULT_CEILING_IGNORED
         last_ticket[1] = ceiling[0]

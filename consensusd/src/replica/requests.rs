@@ -1,6 +1,7 @@
 //! Validates requests from peers, and either forwards them to Raft or rejects them.
 
 use super::append_stream::IncomingStream;
+use super::tickets::issuer::Witness;
 use super::{AcceptPolicy, Candidacy, Replica, SnapshotSources};
 use crate::messages::raft::{AppendRequest, Membership};
 use crate::rpc::frame::{Frame, Request, Response, Route};
@@ -82,7 +83,7 @@ impl Replica {
                 };
                 let (replica, addr) = (self.clone(), addr.to_owned());
                 rt::spawn(async move {
-                    let response = replica.serve(other).await.unwrap_or_else(Response::Rejected);
+                    let response = replica.serve(route.from, other).await.unwrap_or_else(Response::Rejected);
                     drop(permit);
                     replica.respond(&addr, route, call, response);
                 });
@@ -203,7 +204,7 @@ impl Replica {
         self.0.rpc.send(addr, &Frame::Response { route, call, response });
     }
 
-    async fn serve(&self, request: Request) -> Result<Response, String> {
+    async fn serve(&self, sender: ReplicaId, request: Request) -> Result<Response, String> {
         let raft = &self.0.raft;
         match request {
             Request::Append(request) => raft.append(request).await.map(Response::Append),
@@ -240,8 +241,9 @@ impl Replica {
                 Err("the request is only valid on an append stream".into())
             }
             Request::Members { since, to } => self.change_members(since, to).await.map(|()| Response::Accepted),
-            Request::Ticket { above } => {
-                self.issue_ticket(above).await.map(Response::Ticket).map_err(|error| error.to_string())
+            Request::Ticket { above, term } => {
+                let witness = term.map(|term| Witness { voter: sender, term });
+                self.issue_ticket(above, witness).await.map(Response::Ticket).map_err(|error| error.to_string())
             }
             Request::Chain(_) | Request::Attest(_) => Err("not a Raft request".into()),
         }
@@ -354,6 +356,10 @@ mod tests {
     use crate::testing::{self, END, Follower, LEADER};
     use mareedb_ipc::wire::FIRST_DATA_GROUP;
 
+    fn sender() -> ReplicaId {
+        InitialCluster::replica(FIRST_DATA_GROUP, LEADER)
+    }
+
     fn is_last_chunk(request: &StorageRequest) -> bool {
         matches!(request, StorageRequest::InstallChunk { number: 1, .. })
     }
@@ -372,7 +378,7 @@ mod tests {
     async fn a_bounded_number_of_requests_waits_for_raft() {
         let follower = Follower::start().await;
         let (replica, permits) = (&follower.replica, &follower.replica.0.request_permits);
-        let from = InitialCluster::replica(FIRST_DATA_GROUP, LEADER);
+        let from = sender();
         let route = Route { from, ..replica.route() };
         let peer = testing::hello("10.0.0.1:7001", "0.2.0");
         for call in 0..2 * WAITING_MAX as u64 {
@@ -412,7 +418,7 @@ mod tests {
         {
             replica.set_candidacy(candidacy);
             let (leader, term) = (ReplicaId(1), END.term);
-            let response = replica.serve(Request::LeaderDown { leader, term }).await;
+            let response = replica.serve(sender(), Request::LeaderDown { leader, term }).await;
             let Ok(Response::LeaderDown { last: reported_last, fit, .. }) = response else { panic!("{response:?}") };
             assert_eq!((reported_last, fit), (last, fits), "{candidacy:?}");
         }
@@ -452,7 +458,7 @@ mod tests {
         let leader = InitialCluster::replica(FIRST_DATA_GROUP, LEADER);
         let vote = testing::leaders_vote(END.term, leader);
         let complete = chunk_request(7, 0, Some((vote, meta)));
-        let reason = follower.replica.serve(complete).await.unwrap_err();
+        let reason = follower.replica.serve(sender(), complete).await.unwrap_err();
         assert!(reason.contains("its term is later than the leader's term"), "{reason}");
         assert_eq!(follower.replica.status().stopped, None);
     }
@@ -473,7 +479,7 @@ mod tests {
         let follower = Follower::start().await;
         follower.wait_for_leader().await;
         let (replica, storaged) = (&follower.replica, &follower.storaged);
-        let result = replica.serve(chunk_request(1, 0, None)).await;
+        let result = replica.serve(sender(), chunk_request(1, 0, None)).await;
         assert!(matches!(result, Ok(Response::Accepted)), "{result:?}");
         storaged.lock().withhold = Some(is_last_chunk);
         let written = async {
@@ -482,8 +488,8 @@ mod tests {
             }
             storaged.lock().withhold = None;
         };
-        let complete = replica.serve(chunk_request(1, 1, Some(newer_snapshot_finish())));
-        let another = replica.serve(chunk_request(2, 0, None));
+        let complete = replica.serve(sender(), chunk_request(1, 1, Some(newer_snapshot_finish())));
+        let another = replica.serve(sender(), chunk_request(2, 0, None));
         let (complete, another, ()) = futures::future::join3(complete, another, written).await;
         assert!(matches!(complete, Ok(Response::Installed(_))), "{complete:?}");
         assert!(matches!(another, Ok(Response::Accepted)), "{another:?}");
@@ -500,7 +506,7 @@ mod tests {
         follower.wait_for_leader().await;
         for attempt in 0..3 {
             let complete = chunk_request(1, 0, Some(newer_snapshot_finish()));
-            let response = follower.replica.serve(complete).await;
+            let response = follower.replica.serve(sender(), complete).await;
             assert!(matches!(response, Ok(Response::Installed(_))), "{attempt}: {response:?}");
         }
         let requests = follower.storaged.lock().requests.clone();

@@ -196,6 +196,9 @@ pub enum Request {
     Ticket {
         /// A revision that the ticket must exceed.
         above: Revision,
+        /// The term of the sender's vote in the meta group, read after the need for the ticket arose. It is present if the
+        /// sender and the leader form a majority.
+        term: Option<u64>,
     },
 }
 

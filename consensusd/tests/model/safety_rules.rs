@@ -3,10 +3,10 @@
 //! failure.
 
 use crate::cluster::{Cluster, DEFAULT, TIMEOUT, Timing, data_group};
-use mareedb_consensusd::rpc::frame::{Frame, Response};
-use mareedb_ipc::wire::FIRST_DATA_GROUP;
-use mareedb_ipc::wire::gateway::Deadline;
+use mareedb_consensusd::rpc::frame::{Frame, Request, Response};
+use mareedb_ipc::wire::gateway::{Deadline, FromConsensus, ToConsensus};
 use mareedb_ipc::wire::stable::command::LEVEL;
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision, encode};
 use mareedb_planted::Fault;
 use std::time::{Duration, Instant};
 
@@ -311,4 +311,39 @@ fn a_late_command_is_not_proposed() {
         let expected = if planted.is_none() { "new" } else { "old" };
         assert_eq!(cluster.settle(&[0, 1, 2])[&b"key"[..]], expected);
     }
+}
+
+/// PART-6: a voter's request for a ticket confirms the leader without a round, unless the voter has a later term.
+#[test]
+fn a_request_for_a_ticket_confirms_the_leader_only_up_to_its_term() {
+    let cluster = Cluster::form(&LONG_TIMEOUTS, None);
+    await_level(&cluster);
+    let (network, leader) = (cluster.network(), cluster.leader_of_all());
+    let follower = (leader + 1) % 3;
+    let ((requested, requests), (issued, tickets)) = (std::sync::mpsc::channel(), std::sync::mpsc::channel());
+    network.delay(follower, move |_, frame| {
+        if let Frame::Request { route, request: Request::Ticket { term: Some(term), .. }, .. } = frame {
+            let _ = requested.send((*route, *term));
+        }
+        false
+    });
+    // The leader can complete no round.
+    network.delay(leader, move |_, frame| {
+        if let Frame::Response { call, response: Response::Ticket(_), .. } = frame {
+            let _ = issued.send(*call);
+        }
+        matches!(frame, Frame::Request { request: Request::PreVote(_), .. })
+    });
+    let reply = network.call(follower, |call| ToConsensus::Ticket { call, above: Revision(0), follows_clock: true });
+    let reply = reply.recv_timeout(TIMEOUT).expect("the follower did not respond");
+    assert!(matches!(reply, FromConsensus::Ticket { result: Ok(_), .. }), "{reply:?}");
+
+    let (route, term) = requests.recv_timeout(TIMEOUT).expect("the request had no term");
+    let (later, current) = (u64::MAX - 1, u64::MAX);
+    for (call, term) in [(later, term + 1), (current, term)] {
+        let request = Request::Ticket { above: Revision(0), term: Some(term) };
+        network.inject(leader, follower, encode(&Frame::Request { route, call, request }));
+    }
+    let first = std::iter::from_fn(|| tickets.recv_timeout(TIMEOUT).ok()).find(|call| *call >= later);
+    assert_eq!(first, Some(current));
 }

@@ -437,14 +437,13 @@ fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageResp
                         Outcome::Done(TxnResult { succeeded, revision: stamp.revision, results: Vec::new() })
                     }
                     Command::OpenSession { .. } => Outcome::SessionOpen,
-                    Command::Tick => Outcome::Ticked,
+                    Command::Tick | Command::Advance { .. } => Outcome::Ticked,
                     Command::Split { .. }
                     | Command::Seal
                     | Command::Signed { .. }
                     | Command::BeginSplit(_)
                     | Command::EndSplit { .. }
                     | Command::Sweep
-                    | Command::Advance { .. }
                     | Command::WriteAfter { .. }
                     | Command::WriteBy { .. } => Outcome::Unsupported,
                     Command::Lead { .. } => Outcome::Led,

@@ -185,7 +185,7 @@ fn reports_and_requests_about_partitions() {
     assert_eq!(PartitionReports::decode(&later).unwrap(), reports);
     assert_encodings(vec![(Frame::PartitionReports(letter("l")), "0d 016c")]);
     assert_encodings(vec![(Request::Members { since: AT, to: None }, "0b 0209 00")]);
-    assert_encodings(vec![(Request::Ticket { above: mareedb_ipc::wire::Revision(5) }, "0c 05")]);
+    assert_encodings(vec![(Request::Ticket { above: mareedb_ipc::wire::Revision(5), term: Some(7) }, "0c 05 01 07")]);
     assert_encodings(vec![(Response::Ticket(mareedb_ipc::wire::Revision(5)), "0c 05")]);
 }
 

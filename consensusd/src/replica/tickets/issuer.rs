@@ -10,7 +10,7 @@ use mareedb_ipc::wire::stable::command::{Command, Outcome};
 use mareedb_ipc::wire::stable::forwarded::{ConsensusError, Query, ReadRequest};
 use mareedb_ipc::wire::stable::ticket::ticket_after;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
-use mareedb_ipc::wire::{LogPosition, META_GROUP, Revision};
+use mareedb_ipc::wire::{LogPosition, META_GROUP, ReplicaId, Revision};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// How far the ceiling is raised above a ticket. After a change of leader, revisions may be this far ahead of the time.
@@ -27,17 +27,28 @@ pub(in crate::replica) struct Issuer {
     is_raising: AtomicBool,
 }
 
+/// The voter that requests a ticket, with the term of its vote. It has read that after the need for the ticket arose.
+#[derive(Clone, Copy)]
+pub(in crate::replica) struct Witness {
+    pub(in crate::replica) voter: ReplicaId,
+    pub(in crate::replica) term: u64,
+}
+
 fn ms_after(revision: Revision, ms: u64) -> Revision {
     Revision(revision.0.saturating_add(Revision::from_unix_ms(ms).0))
 }
 
 impl Replica {
-    /// PART-6: returns a ticket that exceeds `above` and every ticket that any leader has returned before this call.
-    pub(in crate::replica) async fn issue_ticket(&self, above: Revision) -> Result<Revision, ConsensusError> {
+    /// PART-6: returns a ticket that exceeds `above` and every ticket that any leader has returned before the request.
+    pub(in crate::replica) async fn issue_ticket(
+        &self,
+        above: Revision,
+        witness: Option<Witness>,
+    ) -> Result<Revision, ConsensusError> {
         if !self.group().is_meta() {
             return Err(ConsensusError::Rejected("only the meta group issues tickets".into()));
         }
-        let (confirmed, ()) = join(self.0.reads.confirm(), self.raise_ceiling_early(above)).await;
+        let (confirmed, ()) = join(self.confirm_as_issuer(witness), self.raise_ceiling_early(above)).await;
         let (issuer, confirmed) = (&self.0.issuer, confirmed?);
         let mut state = issuer.last.lock().await;
         let (term, last) = &mut *state;
@@ -58,6 +69,23 @@ impl Replica {
         }
         *last = ticket;
         Ok(ticket)
+    }
+
+    /// Returns whether this replica and one other are a majority of the voters.
+    pub(super) fn is_majority_with(&self, other: ReplicaId) -> bool {
+        self.raft().members().is_majority(|voter| voter == self.id() || voter == other)
+    }
+
+    /// RAFT-4: confirms this replica's leadership. The witness has already answered what a round would ask it, so no round
+    /// is needed if the two are a majority.
+    async fn confirm_as_issuer(&self, witness: Option<Witness>) -> Result<LogPosition, ConsensusError> {
+        if let Some(witness) = witness {
+            let at = self.raft().read_index().await?;
+            if witness.term <= at.term && self.is_majority_with(witness.voter) {
+                return Ok(at);
+            }
+        }
+        self.0.reads.confirm().await
     }
 
     /// Raises a ceiling that the time has passed. Between distant nodes, this saves a round trip after the confirmation.

@@ -9,6 +9,7 @@ pub(super) mod stamper;
 
 use super::Replica;
 use super::rounds::Rounds;
+use crate::messages::raft::VoteRequest;
 use crate::rpc::PeerRpc;
 use crate::rpc::frame::{Request, Response, Route};
 use crate::rpc::round_trips::Distance;
@@ -117,16 +118,23 @@ impl Shared {
     }
 }
 
+/// PART-6: asks Raft for the term of this replica's vote. The published state could lag behind a vote that was granted.
+async fn voted_term(meta: &Replica) -> Option<u64> {
+    let response = meta.raft().pre_vote(&VoteRequest::campaign(0, meta.id(), None)).await;
+    Some(response.ok()?.vote.term)
+}
+
 /// Requests a ticket from the current leader. Returns `None` if it fails or is replaced.
 async fn request_once(meta: &Replica, above: Revision) -> Option<Revision> {
     let leader = leader_of(meta)?;
     let response = pin!(async {
         if leader == meta.id() {
-            return meta.issue_ticket(above).await.ok();
+            return meta.issue_ticket(above, None).await.ok();
         }
+        let term = if meta.is_majority_with(leader) { Some(voted_term(meta).await?) } else { None };
         let addr = meta.rpc().addresses().resolve(meta.raft().members().location(leader)?);
         let route = Route { from: meta.id(), to: leader, ..meta.route() };
-        match meta.rpc().call(PeerChannel::Peer, &addr, route, Request::Ticket { above }).await {
+        match meta.rpc().call(PeerChannel::Peer, &addr, route, Request::Ticket { above, term }).await {
             Ok(Response::Ticket(ticket)) => Some(ticket),
             _ => None,
         }

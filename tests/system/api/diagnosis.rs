@@ -1,6 +1,6 @@
 //! Tests the CLI's troubleshooting output: `doctor`, the debug bundle, and the remedy below each status reason.
 
-use crate::support::{TIMEOUT, cli, healthy_three, is_degraded_by};
+use crate::support::{await_status, cli, healthy_three, is_degraded_by};
 use flate2::read::GzDecoder;
 use mareedb_testbed::cluster::Node;
 use serde_json::Value;
@@ -64,8 +64,7 @@ async fn down_node_is_reported_with_a_remedy() {
 
     testbed.cluster.nodes[2].kill9().expect("failed to kill node3");
     let is_down = |status: &Value| is_degraded_by(status, "MEMBER_DOWN", "node3");
-    let down = testbed.cluster.await_status(TIMEOUT, is_down).await;
-    down.unwrap_or_else(|reason| panic!("{reason}"));
+    await_status(&testbed, is_down).await;
     let (output, findings) = doctor(&testbed.cluster.nodes[0]);
     assert_eq!(output.status.code(), Some(12));
     assert_finding(

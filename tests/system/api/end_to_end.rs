@@ -1,13 +1,12 @@
 //! End-to-end tests of the main request paths in a three-node cluster, over REST and the CLI.
 
-use crate::support::{await_one_leader, cli, healthy, healthy_three, test_cluster};
-use bytes::Bytes;
+use crate::support::{
+    TIMEOUT, await_one_leader, await_status, call, cli, healthy, healthy_three, metric, one_node, put_ok, test_cluster,
+};
 use http::Method;
 use mareedb_testbed::http::json_u64;
 use serde_json::json;
 use std::time::Duration;
-
-const SECONDS_10: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_through_one_node_is_read_through_every_other() {
@@ -15,9 +14,7 @@ async fn a_write_through_one_node_is_read_through_every_other() {
     let nodes = &testbed.cluster.nodes;
     for (index, node) in nodes.iter().enumerate() {
         let key = format!("k{index}");
-        let written = node.client().put(&key, b"value").await.unwrap();
-        assert_eq!(written.status, 200, "{written:?}");
-        let revision = json_u64(&written.json()["revision"]).expect("the response should have a revision");
+        let revision = put_ok(node, &key, b"value").await;
         for reader in nodes {
             // LIN-1: every node returns the write immediately after it is acknowledged.
             let read = reader.client().get(&format!("/v1/kv/{key}")).await.unwrap();
@@ -38,33 +35,14 @@ async fn retry_with_the_same_idempotency_key_gets_the_original_response_from_any
     let mut revisions = Vec::new();
     for node in nodes {
         // ONCE-1
-        let response = node
-            .client()
-            .request(
-                Method::PUT,
-                "/v1/kv/once",
-                &[("idempotency-key", "order-17")],
-                Bytes::from_static(b"v"),
-                SECONDS_10,
-            )
-            .await
-            .unwrap();
+        let response = call(node, Method::PUT, "/v1/kv/once", &[("idempotency-key", "order-17")], b"v").await;
         assert_eq!(response.status, 200, "{response:?}");
         revisions.push(json_u64(&response.json()["revision"]).unwrap());
     }
     assert_eq!(revisions[0], revisions[1]);
     assert_eq!(revisions[0], revisions[2]);
-    let other = nodes[1]
-        .client()
-        .request(
-            Method::PUT,
-            "/v1/kv/once",
-            &[("idempotency-key", "order-17")],
-            Bytes::from_static(b"something else"),
-            SECONDS_10,
-        )
-        .await
-        .unwrap();
+    let other =
+        call(&nodes[1], Method::PUT, "/v1/kv/once", &[("idempotency-key", "order-17")], b"something else").await;
     assert_eq!(other.status, 422, "{other:?}");
     assert_eq!(other.json()["code"], "IDEMPOTENCY_KEY_REUSED");
 }
@@ -75,31 +53,14 @@ async fn preconditions_transactions_and_scans_hold_through_followers() {
     let nodes = &testbed.cluster.nodes;
     let first = nodes[1].client().put("a", b"1").await.unwrap();
     let revision = first.json()["revision"].as_str().unwrap().to_owned();
-    let stale = nodes[2]
-        .client()
-        .request(Method::PUT, "/v1/kv/a", &[("if-none-match", "*")], Bytes::from_static(b"2"), SECONDS_10)
-        .await
-        .unwrap();
+    let stale = call(&nodes[2], Method::PUT, "/v1/kv/a", &[("if-none-match", "*")], b"2").await;
     assert_eq!(stale.status, 412, "{stale:?}");
-    let matched = nodes[2]
-        .client()
-        .request(Method::PUT, "/v1/kv/a", &[("if-match", &revision)], Bytes::from_static(b"2"), SECONDS_10)
-        .await
-        .unwrap();
+    let matched = call(&nodes[2], Method::PUT, "/v1/kv/a", &[("if-match", &revision)], b"2").await;
     assert_eq!(matched.status, 200, "{matched:?}");
     let txn = br#"{"compare":[{"key":"a","target":"version","op":"==","value":"2"}],
             "success":[{"put":{"key":"b","value":"3"}},{"range":{"prefix":"","limit":10}}],"failure":[]}"#;
-    let response = nodes[0]
-        .client()
-        .request(
-            Method::POST,
-            "/v1/txn?encoding=utf8",
-            &[("content-type", "application/json")],
-            Bytes::from_static(txn),
-            SECONDS_10,
-        )
-        .await
-        .unwrap();
+    let response =
+        call(&nodes[0], Method::POST, "/v1/txn?encoding=utf8", &[("content-type", "application/json")], txn).await;
     assert_eq!(response.status, 200, "{response:?}");
     let response = response.json();
     assert_eq!(response["succeeded"], true, "{response}");
@@ -112,7 +73,7 @@ async fn preconditions_transactions_and_scans_hold_through_followers() {
     let page = page.json();
     assert_eq!(page["items"][0]["key"], "a", "{page}");
     assert!(page["next_page_token"].is_string(), "{page}");
-    let deleted = nodes[1].client().request(Method::DELETE, "/v1/kv/a", &[], Bytes::new(), SECONDS_10).await.unwrap();
+    let deleted = call(&nodes[1], Method::DELETE, "/v1/kv/a", &[], b"").await;
     assert_eq!(deleted.json()["deleted"], true, "{deleted:?}");
     let historical = nodes[0].client().get(&format!("/v1/kv/a?revision={revision}")).await.unwrap();
     assert_eq!(&historical.body[..], b"1", "the old version should still be readable: {historical:?}");
@@ -128,18 +89,13 @@ async fn long_scan_continues_on_the_leader() {
     for keys in keys.chunks(100) {
         let puts: Vec<_> = keys.iter().map(|key| json!({"put": {"key": key, "value": ""}})).collect();
         let body = json!({"success": puts}).to_string();
-        let path = "/v1/txn?encoding=utf8";
-        let mut client = leader.client();
-        let response = client.request(Method::POST, path, &[], body.into(), SECONDS_10);
-        assert_eq!(response.await.unwrap().status, 200);
+        assert_eq!(call(leader, Method::POST, "/v1/txn?encoding=utf8", &[], body.as_bytes()).await.status, 200);
     }
     let output = cli(&follower.grpc(), &["scan", "k", "--keys-only"]);
     let scanned = String::from_utf8_lossy(&output.stdout);
     assert!(scanned.lines().eq(&keys), "{output:?}");
-    let metrics = leader.client().get("/metrics").await.unwrap();
-    let metrics = String::from_utf8_lossy(&metrics.body);
-    let pages = r#"mareedb_requests_total{operation="range",code="OK"}"#;
-    assert!(metrics.contains(pages), "the leader received no range request");
+    let pages = metric(leader, r#"mareedb_requests_total{operation="range",code="OK"}"#).await;
+    assert!(pages > 0, "the leader received no range request");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -147,11 +103,7 @@ async fn the_command_line_shows_the_status_as_in_the_guide() {
     let testbed = healthy_three().await;
     let node = &testbed.cluster.nodes[0];
     // Wait until the leader has measured the replication lag.
-    testbed
-        .cluster
-        .await_status(crate::support::TIMEOUT, |status| status["replication_lag_ms_max"].is_u64())
-        .await
-        .unwrap_or_else(|reason| panic!("{reason}"));
+    await_status(&testbed, |status| status["replication_lag_ms_max"].is_u64()).await;
     let output = cli(&node.grpc(), &["cluster", "status"]);
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert_eq!(output.status.code(), Some(0), "{output:?}");
@@ -210,17 +162,14 @@ async fn heartbeats_do_not_interrupt_a_stream_of_appends() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_node_forms_a_cluster_and_keeps_its_data() {
-    let mut testbed = crate::support::test_cluster(1, "");
-    testbed.cluster.start_all().unwrap();
-    testbed.cluster.await_healthy(crate::support::TIMEOUT).await.unwrap();
+    let mut testbed = one_node().await;
     let node = &testbed.cluster.nodes[0];
-    let written = node.client().put("k", b"v").await.unwrap();
-    assert_eq!(written.status, 200, "{written:?}");
+    put_ok(node, "k", b"v").await;
     let read = node.client().get("/v1/kv/k").await.unwrap();
     assert_eq!(&read.body[..], b"v");
-    testbed.cluster.stop_all(crate::support::TIMEOUT).unwrap();
+    testbed.cluster.stop_all(TIMEOUT).unwrap();
     testbed.cluster.start_all().unwrap();
-    testbed.cluster.await_healthy(crate::support::TIMEOUT).await.unwrap();
+    testbed.cluster.await_healthy(TIMEOUT).await.unwrap();
     let read = testbed.cluster.nodes[0].client().get("/v1/kv/k").await.unwrap();
     assert_eq!(&read.body[..], b"v", "the value should survive a graceful restart");
 }

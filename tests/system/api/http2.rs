@@ -1,6 +1,6 @@
 //! Tests REST over HTTP/2, as proxies use it.
 
-use crate::support::{TIMEOUT, healthy, test_cluster};
+use crate::support::{TIMEOUT, healthy, one_node, test_cluster};
 use bytes::Bytes;
 use http::{Request, StatusCode};
 use mareedb_testbed::tls::Protection;
@@ -12,7 +12,7 @@ use tokio::time::timeout;
 /// BODY-1
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn upload_gets_100_continue_unless_rejected_and_is_applied_only_if_complete() {
-    let testbed = healthy(test_cluster(1, "")).await;
+    let testbed = one_node().await;
     let addr = testbed.cluster.nodes[0].rest();
     let (mut client, connection) = h2::client::handshake(TcpStream::connect(addr).await.unwrap()).await.unwrap();
     tokio::spawn(connection);

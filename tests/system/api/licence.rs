@@ -1,6 +1,6 @@
 //! Tests that the licence is displayed and does not affect the cluster's operation.
 
-use crate::support::{TIMEOUT, block_on, cli, healthy_three, licence_tool};
+use crate::support::{await_status, block_on, cli, healthy_three, licence_tool};
 use mareedb_testbed::cluster::Node;
 use std::fs;
 use std::path::Path;
@@ -59,8 +59,7 @@ fn licence_is_shown_by_all_nodes_and_never_blocks_writes() {
             let summary = shown.strip_prefix("Licence: ").expect("the line should start with its label");
             let shows =
                 |status: &serde_json::Value| status["licence"]["summary"] == summary && status["verdict"] == "healthy";
-            let shown_by_all = testbed.cluster.await_status(TIMEOUT, shows).await;
-            shown_by_all.unwrap_or_else(|reason| panic!("{reason}"));
+            await_status(&testbed, shows).await;
             assert_eq!(last_line(&nodes[2]), shown);
             let written = nodes[0].client().put("key", b"value").await;
             assert_eq!(written.expect("the request failed").status, 200);

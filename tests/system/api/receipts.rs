@@ -1,13 +1,12 @@
 //! Tests receipts and checkpoints on real nodes, through the CLI (see docs/receipts.md).
 
-use crate::support::{TIMEOUT, TestCluster, cli_path, healthy, test_cluster};
+use crate::support::{TIMEOUT, TestCluster, await_json, cli_path, healthy, test_cluster};
 use mareedb_testbed::cluster::{DAEMONS, Node};
 use mareedb_testbed::http::json_u64;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::fs;
 use std::process::Command;
-use std::time::Duration;
 use tempfile::TempDir;
 
 /// A CLI user with a directory for receipts and checkpoints.
@@ -39,20 +38,10 @@ impl Auditor {
 /// Starts the nodes and waits until each has the data group's chain. A new cluster becomes healthy slightly earlier.
 pub(crate) async fn start_with_chains(testbed: TestCluster) -> TestCluster {
     let testbed = healthy(testbed).await;
-    let all_sign = async {
-        for node in &testbed.cluster.nodes {
-            let checkpoint = "/v1/tamperlock/1/checkpoint?format=json";
-            while !node
-                .get_json(checkpoint)
-                .await
-                .is_ok_and(|response| response["keys"][testbed.cluster.nodes.len() - 1].is_string())
-            {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        }
-    };
-    let signed = tokio::time::timeout(TIMEOUT, all_sign).await;
-    signed.expect("all nodes should have a chain");
+    let has_all_keys = |checkpoint: &Value| checkpoint["keys"][testbed.cluster.nodes.len() - 1].is_string();
+    for node in &testbed.cluster.nodes {
+        await_json(node, "/v1/tamperlock/1/checkpoint?format=json", has_all_keys).await;
+    }
     testbed
 }
 
@@ -132,14 +121,7 @@ async fn a_receipt_is_checked_up_to_its_anchor_when_the_leaves_are_pruned() {
     // Write twice as many leaves as the node retains.
     grow(node, 2 * 65536 / 50).await;
     // Leaves are pruned in the background.
-    let pruned = async {
-        let oldest = |status: Value| json_u64(&status["groups"][1]["oldest_leaf"]);
-        while oldest(node.get_json("/v1/tamperlock").await.unwrap()) < Some(512) {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    let pruned = tokio::time::timeout(TIMEOUT, pruned).await;
-    pruned.expect("the receipt's tile should be pruned");
+    await_json(node, "/v1/tamperlock", |status| json_u64(&status["groups"][1]["oldest_leaf"]) >= Some(512)).await;
     let report = auditor.run(node, "tamperlock verify --receipt old", 10);
     let file = &report["files"][0];
     let size = file["size"].as_u64().unwrap();

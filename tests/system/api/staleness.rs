@@ -1,6 +1,8 @@
 //! Tests reads with `max_staleness_ms` on a node that has lost its peers, its network or a daemon.
 
-use crate::support::{TIMEOUT, block_on, cli, healthy, healthy_three, metric, poll_until, test_cluster_at};
+use crate::support::{
+    TIMEOUT, block_on, cli, has_namespaces, healthy, healthy_three, metric, poll_until, put_ok, test_cluster_at,
+};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::Response;
 use mareedb_testbed::net::Network;
@@ -15,18 +17,12 @@ async fn read(node: &Node, max_staleness_ms: u64, extra_query: &str) -> Response
     node.client().get(&path).await.expect("the request failed")
 }
 
-async fn write(node: &Node, value: &str) -> String {
-    let written = node.client().put("k", value.as_bytes()).await.unwrap();
-    assert_eq!(written.status, 200, "{written:?}");
-    written.json()["revision"].as_str().unwrap().to_owned()
-}
-
 /// Makes `node` obtain a read index, then writes `value` and waits until the node has applied the write, and therefore
 /// the read index too. Returns the write's revision.
-async fn prepare(node: &Node, max_staleness_ms: u64, leader: &Node, value: &str) -> String {
+async fn prepare(node: &Node, max_staleness_ms: u64, leader: &Node, value: &str) -> u64 {
     let before = read(node, max_staleness_ms, "").await;
     assert_eq!(before.status, 404, "{before:?}");
-    let revision = write(leader, value).await;
+    let revision = put_ok(leader, "k", value.as_bytes()).await;
     let path = format!("/v1/kv/k?consistency=stale&revision={revision}");
     let applied = node.client().get(&path).await.unwrap();
     assert_eq!(applied.body, value.as_bytes());
@@ -85,7 +81,7 @@ async fn the_leader_serves_for_a_node_whose_storaged_hangs() {
     let hung_node = others.find(|node| node.name != leader.name).unwrap();
     prepare(hung_node, HOUR_MS, leader, "1").await;
     hung_node.suspend_daemon("storaged").unwrap();
-    write(leader, "2").await;
+    put_ok(leader, "k", b"2").await;
     assert_eq!(value(&read(hung_node, HOUR_MS, "").await), "2");
     hung_node.signal_daemon("storaged", Signal::SIGKILL).unwrap();
     assert!(["1", "2"].contains(&value(&read(hung_node, HOUR_MS, "").await)));
@@ -95,8 +91,7 @@ async fn the_leader_serves_for_a_node_whose_storaged_hangs() {
 /// clock, which this process shares.
 #[test]
 fn lin_4_isolated_node_never_exceeds_the_staleness_limit() {
-    if !Network::is_available() {
-        eprintln!("SKIPPED: network namespaces need root, ip and nsenter");
+    if !has_namespaces() {
         return;
     }
     const LIMIT: Duration = Duration::from_secs(3);
@@ -113,7 +108,7 @@ fn lin_4_isolated_node_never_exceeds_the_staleness_limit() {
             network.switch.change(other, isolated, |link| link.cut = true);
         }
         assert_eq!(value(&read(node, limit_ms, "").await), "old", "the node should serve reads within the limit");
-        write(leader, "new").await;
+        put_ok(leader, "k", b"new").await;
         let written = Instant::now();
         let rejected = loop {
             let start = Instant::now();

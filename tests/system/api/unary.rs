@@ -1,7 +1,7 @@
 //! Tests that the custom path for unary gRPC calls behaves like hyper, tonic and prost. Padding the HEADERS frame sends
 //! a request through those libraries.
 
-use crate::support::{TIMEOUT, healthy, test_cluster};
+use crate::support::{TIMEOUT, one_node};
 use mareedb_client::v1;
 use mareedb_history::Random;
 use mareedb_testbed::cluster::Node;
@@ -121,7 +121,7 @@ impl Request {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_paths_accept_and_reject_the_same_requests() {
     const REQUESTS: usize = 400;
-    let testbed = healthy(test_cluster(1, "")).await;
+    let testbed = one_node().await;
     let (node, mut random, mut written) = (&testbed.cluster.nodes[0], Random::new(1), 0);
     for number in 0..REQUESTS {
         let request = Request::random(&mut random);

@@ -6,16 +6,16 @@ mod upgrade;
 
 use crate::support::api_spec::ApiSpec;
 use crate::support::{
-    TIMEOUT, TestCluster, block_on, cli, cli_path, healthy, is_degraded_by, put_file, server_with_faults,
-    stop_and_verify, test_cluster, test_cluster_at, test_cluster_of,
+    TIMEOUT, TestCluster, await_healthy, await_json, block_on, cli, cli_path, has_namespaces, healthy, is_degraded_by,
+    kill_and_await_daemons, light_load, poll_until, put_file, run, server_with_faults, stop_and_verify, test_cluster,
+    test_cluster_at, test_cluster_of,
 };
-use crate::support::{await_json, poll_until, run};
 use http::Method;
 use mareedb_chaos::byzantine::{BEHAVIOURS, FILE, FORGED_KEY};
 use mareedb_testbed::cluster::{DAEMONS, Node, Placement};
 use mareedb_testbed::http::{Response, json_u64};
 use mareedb_testbed::load::{Load, Plan, check};
-use mareedb_testbed::net::{Network, Segment};
+use mareedb_testbed::net::Segment;
 use mareedb_testbed::tls::Protection;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -42,13 +42,7 @@ fn text(output: &Output) -> String {
 }
 
 fn load_on(nodes: &[Node]) -> Load {
-    Load::start(Plan {
-        targets: nodes.iter().map(Node::rest).collect(),
-        clients: 10,
-        rate: 100,
-        value_bytes: 100,
-        prefix: "load-".into(),
-    })
+    Load::start(Plan { clients: 10, ..light_load(nodes, "load-") })
 }
 
 async fn start_bft(testbed: TestCluster) -> TestCluster {
@@ -87,8 +81,7 @@ async fn await_rejection(codes: &[&str], command: impl Fn() -> Output) {
 /// BFT-17
 #[test]
 fn the_guide_cluster_halts_with_three_nodes_down_and_resumes_when_one_returns() {
-    if !Network::is_available() {
-        eprintln!("SKIPPED: network namespaces need root, ip and nsenter");
+    if !has_namespaces() {
         return;
     }
     let segment = Segment::isolated([192, 168, 1], 11..=17).expect("the namespaces should be created");
@@ -251,7 +244,7 @@ fn a_second_node_on_a_copy_of_a_validators_directory_does_not_vote() {
         let mut clone = take_spare_node(&mut testbed);
         let mut testbed = healthy(testbed).await;
         let original = &mut testbed.cluster.nodes[6];
-        crate::support::kill_and_await_daemons(original);
+        kill_and_await_daemons(original);
         let _ = fs::remove_dir(&clone.data);
         let copied = Command::new("cp").arg("-a").args([&original.data, &clone.data]).status();
         assert!(copied.expect("cp should run").success());
@@ -462,6 +455,6 @@ async fn blocks_shrink_when_more_than_f_nodes_restart_with_smaller_rings() {
         fs::write(&node.config, file.replace(LARGE_RINGS, "")).unwrap();
         node.start().unwrap();
     }
-    crate::support::await_healthy(&testbed).await;
+    await_healthy(&testbed).await;
     run(&testbed.cluster.nodes[0], &["put", "k", "v"], 0);
 }

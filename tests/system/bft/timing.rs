@@ -2,8 +2,8 @@
 
 use super::{load_on, start_bft};
 use crate::support::{
-    TIMEOUT, await_json, poll_until, put_file, run_ok, server_with_faults, stop_and_verify, test_cluster_at,
-    test_cluster_of,
+    TIMEOUT, await_json, has_namespaces, poll_until, put_file, run_ok, server_with_faults, stop_and_verify,
+    test_cluster_at, test_cluster_of,
 };
 use http::Method;
 use mareedb_testbed::cluster::Node;
@@ -55,8 +55,7 @@ async fn writes_expiry_and_seals_are_on_time_when_all_clocks_step_ahead_and_back
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_largest_value_crosses_links_of_20_megabits() {
-    if !Network::is_available() {
-        eprintln!("SKIPPED: network namespaces need root, ip and nsenter");
+    if !has_namespaces() {
         return;
     }
     let network = Network::new(7).unwrap();

@@ -1,13 +1,16 @@
 //! Tests cluster formation. Nodes form exactly one cluster regardless of the order in which they start and crash, and a
 //! node that must not join reports the reason in its status.
 
-use crate::support::{TIMEOUT, TestCluster, healthy_three, test_cluster};
+use crate::support::{
+    TIMEOUT, TestCluster, await_healthy, await_json, await_reason, await_status, healthy_three, kill_and_await_daemons,
+    one_node, put_ok, test_cluster,
+};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::time::Duration;
 
 async fn await_one_cluster(testbed: &TestCluster) -> String {
-    crate::support::await_healthy(testbed).await;
+    await_healthy(testbed).await;
     let mut ids = Vec::new();
     for node in &testbed.cluster.nodes {
         let status = node.get_json("/v1/cluster").await.unwrap();
@@ -27,7 +30,7 @@ async fn nodes_started_one_after_the_other_form_one_cluster() {
     let mut testbed = test_cluster(3, "");
     for index in [2, 0] {
         testbed.cluster.nodes[index].start().unwrap();
-        testbed.cluster.await_status(TIMEOUT, |status| status["verdict"] == "forming").await.unwrap();
+        await_status(&testbed, |status| status["verdict"] == "forming").await;
     }
     testbed.cluster.nodes[1].start().unwrap();
     await_one_cluster(&testbed).await;
@@ -68,9 +71,7 @@ async fn a_newly_formed_cluster_survives_the_loss_of_any_one_node() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         testbed.cluster.nodes[lost].kill9().unwrap();
-        let response = testbed.cluster.nodes[other].client().put("k", b"v").await;
-        let response = response.unwrap();
-        assert_eq!(response.status, 200, "without node{}: {response:?}", lost + 1);
+        put_ok(&testbed.cluster.nodes[other], "k", b"v").await;
         testbed.cluster.start_all().unwrap();
         await_one_cluster(&testbed).await;
     }
@@ -79,19 +80,10 @@ async fn a_newly_formed_cluster_survives_the_loss_of_any_one_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_an_empty_directory_is_rejected_with_a_remedy() {
     let mut testbed = healthy_three().await;
-    crate::support::kill_and_await_daemons(&mut testbed.cluster.nodes[2]);
+    kill_and_await_daemons(&mut testbed.cluster.nodes[2]);
     std::fs::remove_dir_all(&testbed.cluster.nodes[2].data).unwrap();
     testbed.cluster.nodes[2].start().unwrap();
-    let deadline = std::time::Instant::now() + TIMEOUT;
-    let status = loop {
-        if let Ok(status) = testbed.cluster.nodes[2].get_json("/v1/cluster").await
-            && has_reason(&status, "EMPTY_DIRECTORY")
-        {
-            break status;
-        }
-        assert!(std::time::Instant::now() < deadline, "{}", testbed.cluster.nodes[2].log_tail());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    };
+    let status = await_json(&testbed.cluster.nodes[2], "/v1/cluster", |it| has_reason(it, "EMPTY_DIRECTORY")).await;
     let text = status.to_string();
     assert!(text.contains("put the original directory back") && text.contains("--replace node3"), "{text}");
     let response = testbed.cluster.nodes[0].client().put("k", b"v").await.unwrap();
@@ -101,9 +93,7 @@ async fn a_member_with_an_empty_directory_is_rejected_with_a_remedy() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_of_a_foreign_cluster_is_rejected() {
     let mut home = healthy_three().await;
-    let mut foreign = test_cluster(1, "");
-    foreign.cluster.start_all().unwrap();
-    foreign.cluster.await_healthy(TIMEOUT).await.unwrap();
+    let mut foreign = one_node().await;
     foreign.cluster.stop_all(TIMEOUT).unwrap();
     // Start node3 with the foreign node's data directory.
     home.cluster.nodes[2].signal(Signal::SIGTERM);
@@ -111,21 +101,10 @@ async fn a_node_of_a_foreign_cluster_is_rejected() {
     std::fs::remove_dir_all(&home.cluster.nodes[2].data).unwrap();
     std::fs::rename(&foreign.cluster.nodes[0].data, &home.cluster.nodes[2].data).unwrap();
     home.cluster.nodes[2].start().unwrap();
-    let deadline = std::time::Instant::now() + TIMEOUT;
-    loop {
-        // FORM-2: the node's status reports that the directory belongs to another cluster or another node.
-        let is_rejected = match home.cluster.nodes[2].get_json("/v1/cluster").await {
-            Ok(status) => has_reason(&status, "FOREIGN_CLUSTER") || has_reason(&status, "NAME_CHANGED"),
-            Err(_) => false,
-        };
-        if is_rejected {
-            break;
-        }
-        assert!(std::time::Instant::now() < deadline, "{}", home.cluster.nodes[2].log_tail());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    let response = home.cluster.nodes[0].client().put("k", b"v").await.unwrap();
-    assert_eq!(response.status, 200, "{response:?}");
+    // FORM-2: the node's status reports that the directory belongs to another cluster or another node.
+    let is_rejected = |status: &Value| has_reason(status, "FOREIGN_CLUSTER") || has_reason(status, "NAME_CHANGED");
+    await_json(&home.cluster.nodes[2], "/v1/cluster", is_rejected).await;
+    put_ok(&home.cluster.nodes[0], "k", b"v").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -135,14 +114,6 @@ async fn two_nodes_with_the_same_name_do_not_form_a_cluster_and_report_it() {
     let text = std::fs::read_to_string(config).unwrap();
     std::fs::write(config, text.replace("node_id = \"node2\"", "node_id = \"node1\"")).unwrap();
     testbed.cluster.start_all().unwrap();
-    testbed
-        .cluster
-        .await_status(TIMEOUT, |status| status["verdict"] == "forming" && status.to_string().contains("node1"))
-        .await
-        .unwrap();
-    let deadline = std::time::Instant::now() + TIMEOUT;
-    while !has_reason(&testbed.cluster.nodes[0].get_json("/v1/cluster").await.unwrap(), "NAME_TAKEN") {
-        assert!(std::time::Instant::now() < deadline, "{}", testbed.cluster.nodes[0].log_tail());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    await_status(&testbed, |status| status["verdict"] == "forming" && status.to_string().contains("node1")).await;
+    await_reason(&testbed.cluster.nodes[0], "NAME_TAKEN").await;
 }

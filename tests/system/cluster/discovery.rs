@@ -1,10 +1,12 @@
 //! Tests discovery on real networks. Hosts on one segment find each other through multicast DNS, using the clustering
 //! guide's unmodified configuration.
 
-use crate::support::await_healthy;
-use crate::support::{TIMEOUT, TestCluster, await_one_leader, block_on, cli, test_cluster_at};
+use crate::support::{
+    TIMEOUT, TestCluster, await_healthy, await_one_leader, await_status, block_on, cli, has_namespaces, poll_until,
+    test_cluster_at,
+};
 use mareedb_testbed::cluster::Node;
-use mareedb_testbed::net::{Network, Segment};
+use mareedb_testbed::net::Segment;
 use serde_json::Value;
 use std::fs;
 use std::time::{Duration, Instant};
@@ -16,8 +18,7 @@ const GUIDE_CONFIG: &str =
 /// Prepares hosts with the guide's configuration without starting them. Returns `None` if network namespaces are
 /// unavailable.
 fn hosts(count: u8) -> Option<(Segment, TestCluster)> {
-    if !Network::is_available() {
-        eprintln!("SKIPPED: network namespaces need root, ip and nsenter");
+    if !has_namespaces() {
         return None;
     }
     let segment = Segment::new(count).expect("the namespaces should be created");
@@ -71,8 +72,7 @@ fn three_hosts_with_the_guide_config_form_a_cluster_that_survives_address_change
             let members = status["members"].as_array().into_iter().flatten();
             members.filter(|one| addrs.iter().any(|addr| one["addr"] == **addr)).count() == 3
         };
-        let result = testbed.cluster.await_status(TIMEOUT, shows_all).await;
-        result.unwrap_or_else(|error| panic!("{error}"));
+        await_status(&testbed, shows_all).await;
         // A cluster that has formed needs neither discovery nor peers.
         testbed.cluster.stop_all(TIMEOUT).expect("the nodes should stop");
         for node in &testbed.cluster.nodes {
@@ -90,8 +90,7 @@ fn three_hosts_with_the_guide_config_form_a_cluster_that_survives_address_change
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let result = testbed.cluster.await_status(TIMEOUT, shows_all).await;
-        result.unwrap_or_else(|error| panic!("{error}"));
+        await_status(&testbed, shows_all).await;
         let read = testbed.cluster.nodes[2].client().get("/v1/kv/kept").await;
         assert_eq!(read.expect("the node should respond").status, 200);
     });
@@ -156,8 +155,7 @@ fn a_network_split_that_heals_in_time_yields_one_cluster() {
         // The test cannot reach the third node yet.
         let isolated = testbed.cluster.nodes.split_off(2);
         let have_met = |status: &Value| status["reasons"].to_string().contains("2 nodes are present");
-        let met = testbed.cluster.await_status(TIMEOUT, have_met).await;
-        met.unwrap_or_else(|error| panic!("{error}"));
+        await_status(&testbed, have_met).await;
         segment.put(2, 0).expect("ip should reconnect the host");
         testbed.cluster.nodes.extend(isolated);
         await_healthy(&testbed).await;
@@ -176,15 +174,11 @@ fn a_network_split_during_formation_yields_two_clusters_and_both_report_it() {
         testbed.cluster.start_all().expect("the nodes should start");
         let isolated = testbed.cluster.nodes.split_off(3);
         await_healthy(&testbed).await;
-        let deadline = Instant::now() + TIMEOUT;
         let serves = |node: &Node| {
             let log = fs::read_to_string(&node.log).unwrap_or_default();
             log.matches("replica started").count() == 2
         };
-        while !isolated.iter().all(serves) {
-            assert!(Instant::now() < deadline, "{}", isolated[0].log_tail());
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        poll_until(async || isolated.iter().all(serves).then_some(()).ok_or_else(|| isolated[0].log_tail())).await;
         for index in 3..6 {
             segment.put(index, 0).expect("ip should reconnect the host");
         }

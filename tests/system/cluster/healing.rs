@@ -2,8 +2,10 @@
 //! receives wrong data.
 
 use crate::partitions::client_at;
-use crate::support::{TIMEOUT, TestCluster, healthy, is_degraded_by, stop_and_verify, test_cluster};
-use crate::support::{cli_at, code_and_text, kill_and_await_daemons, metric, poll_until, run_ok, stop};
+use crate::support::{
+    TIMEOUT, TestCluster, await_json, await_status, cli_at, code_and_text, healthy_three, is_degraded_by,
+    kill_and_await_daemons, light_load, metric, poll_until, put_ok, run_ok, stop, stop_and_verify,
+};
 use http::Method;
 use mareedb_ipc::wire::stable::command::Rules;
 use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
@@ -16,7 +18,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::SystemTime;
 
 /// The number of keys written before any file is modified.
 const KEYS: usize = 3 * KEYS_PER_TXN;
@@ -31,16 +33,7 @@ fn value(key: usize) -> Vec<u8> {
 
 /// Polls a node until its status of the data group's chain satisfies `predicate`, and returns that status.
 async fn await_chain(node: &Node, predicate: impl Fn(&Value) -> bool) -> Value {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let status = node.get_json("/v1/tamperlock").await;
-        let chain = status.map_or(Value::Null, |status| status["groups"][1].clone());
-        if predicate(&chain) {
-            return chain;
-        }
-        assert!(Instant::now() < deadline, "{chain:#}\n{}", node.log_tail());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    await_json(node, "/v1/tamperlock", |status| predicate(&status["groups"][1])).await["groups"][1].take()
 }
 
 /// Returns whether all three replicas are serving, are identical, and agree on the root of the last seal.
@@ -70,7 +63,7 @@ async fn fill(testbed: &TestCluster) {
 }
 
 async fn filled_cluster() -> TestCluster {
-    let testbed = healthy(test_cluster(3, "")).await;
+    let testbed = healthy_three().await;
     fill(&testbed).await;
     testbed
 }
@@ -103,7 +96,7 @@ pub async fn quarantine_all_nodes(testbed: &mut TestCluster) {
     let nodes = &testbed.cluster.nodes;
     await_chain(&nodes[2], |chain| is_quarantined(chain, 0) && is_quarantined(chain, 1)).await;
     let has_healthy_leader = |status: &Value| status["groups"][1]["leader"] == nodes[2].name;
-    testbed.cluster.await_status(TIMEOUT, has_healthy_leader).await.unwrap();
+    await_status(testbed, has_healthy_leader).await;
     corrupt_running_node(&nodes[2]).await;
     for node in nodes {
         await_chain(node, |chain| (0..3).all(|index| is_quarantined(chain, index))).await;
@@ -151,16 +144,6 @@ async fn corrupt_running_node(node: &Node) -> String {
     .await;
     flip_bit(&path, 300_000);
     path.display().to_string()
-}
-
-fn load(testbed: &TestCluster) -> Load {
-    Load::start(Plan {
-        targets: testbed.cluster.nodes.iter().map(Node::rest).collect(),
-        clients: 3,
-        rate: 100,
-        value_bytes: 100,
-        prefix: "load-".into(),
-    })
 }
 
 /// Reads the initial keys from a node's local replica and returns the number of rejected reads. Asserts that all other
@@ -239,8 +222,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, (u64, SystemTime)> {
 async fn verify_locates_corrupt_truncated_and_missing_files_and_changes_nothing() {
     let mut testbed = filled_cluster().await;
     let node = &mut testbed.cluster.nodes[0];
-    let large = node.client().put("large", &[7; 9000]).await.unwrap();
-    let revision = json_u64(&large.json()["revision"]).unwrap();
+    let revision = put_ok(node, "large", &[7; 9000]).await;
     let read = format!("/v1/kv/large?consistency=stale&revision={revision}");
     assert_eq!(node.client().get(&read).await.unwrap().status, 200);
     assert_eq!(verify(node).0, 75);
@@ -288,7 +270,8 @@ async fn verify_locates_corrupt_truncated_and_missing_files_and_changes_nothing(
 async fn a_corrupt_byte_on_the_leader_is_detected_reported_and_healed_under_load() {
     let testbed = filled_cluster().await;
     let index = testbed.cluster.leader().await.unwrap();
-    let (node, load) = (&testbed.cluster.nodes[index], load(&testbed));
+    let node = &testbed.cluster.nodes[index];
+    let load = Load::start(Plan { clients: 3, ..light_load(&testbed.cluster.nodes, "load-") });
     let file = corrupt_running_node(node).await;
     rejected_reads(node).await;
     let rebuilt = await_rebuilt(&testbed, index).await;
@@ -323,8 +306,7 @@ async fn two_corrupt_replicas_wait_for_an_operator_while_the_third_serves() {
         assert_eq!(node.client().get("/readyz").await.unwrap().status, 503);
     }
     for node in &*nodes {
-        let response = node.client().put("meanwhile", b"v").await.unwrap();
-        assert_eq!(response.status, 200, "{response:?}");
+        put_ok(node, "meanwhile", b"v").await;
     }
     let status = nodes[2].get_json("/v1/cluster").await.unwrap();
     assert!(is_degraded_by(&status, "CHAIN_MISMATCH", "node1"), "{status:#}");
@@ -339,7 +321,7 @@ async fn two_corrupt_replicas_wait_for_an_operator_while_the_third_serves() {
 
 /// Returns a split cluster in which partition 1 is quarantined on the first two of three nodes.
 async fn cluster_with_a_quarantined_partition() -> TestCluster {
-    let mut testbed = healthy(test_cluster(3, "")).await;
+    let mut testbed = healthy_three().await;
     run_ok(&testbed.cluster.nodes[0], &["partition", "split", "p"]);
     fill(&testbed).await;
     let nodes = &mut testbed.cluster.nodes;
@@ -401,8 +383,7 @@ async fn a_forged_history_is_outvoted_at_its_first_leaf_and_healed() {
     // The restart flushes the node's state, so the next write is stored only in its log.
     stop(&mut nodes[victim]);
     nodes[victim].start().unwrap();
-    let response = nodes[leader].client().put("secret", b"v").await.unwrap();
-    let revision = json_u64(&response.json()["revision"]).unwrap();
+    let revision = put_ok(&nodes[leader], "secret", b"v").await;
     let read = format!("/v1/kv/secret?consistency=stale&revision={revision}");
     testbed.cluster.await_healthy(TIMEOUT).await.unwrap();
     let node = &mut testbed.cluster.nodes[victim];

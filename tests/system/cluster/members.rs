@@ -1,7 +1,10 @@
 //! Tests membership changes under load, using the commands and output of docs/members.md, and recovery from the loss of
 //! a majority.
 
-use crate::support::{TestCluster, await_reason, cli, kill_and_await_daemons, recover, run_recover, test_cluster};
+use crate::support::{
+    TIMEOUT, TestCluster, await_json, await_reason, cli, healthy, kill_and_await_daemons, light_load, poll_until,
+    put_file, recover, run_recover, server_with_faults, test_cluster, test_cluster_of,
+};
 use mareedb_testbed::cluster::{GRPC_PORT, Node, Placement};
 use mareedb_testbed::load::{Load, Plan, check};
 use std::fs;
@@ -30,7 +33,7 @@ pub async fn form_cluster(testbed: &mut TestCluster) {
 }
 
 pub async fn await_members(testbed: &TestCluster, index: usize, names: &[&str]) {
-    crate::support::await_json(&testbed.cluster.nodes[index], "/v1/cluster", |status| {
+    await_json(&testbed.cluster.nodes[index], "/v1/cluster", |status| {
         let members = status["members"].as_array().into_iter().flatten();
         status["verdict"] == "healthy" && members.filter_map(|member| member["name"].as_str()).eq(names.iter().copied())
     })
@@ -85,14 +88,8 @@ pub fn restart_empty(node: &mut Node) {
 async fn nodes_are_added_and_removed_under_load() {
     let mut testbed = with_spares(5);
     form_cluster(&mut testbed).await;
-    let remaining = [0, 1].map(|index: usize| testbed.cluster.nodes[index].rest());
-    let load = Load::start(Plan {
-        targets: remaining.to_vec(),
-        clients: 8,
-        rate: 400,
-        value_bytes: 500,
-        prefix: "members-".into(),
-    });
+    let plan = light_load(&testbed.cluster.nodes[..2], "members-");
+    let load = Load::start(Plan { clients: 8, rate: 400, value_bytes: 500, ..plan });
     testbed.cluster.nodes[3].start().expect("the node should start");
     add(&testbed, 3, &[], 4);
     testbed.cluster.nodes[4].start().expect("the node should start");
@@ -146,7 +143,7 @@ async fn nodes_are_added_and_removed_under_load() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_node_moves_to_another_machine() {
-    let mut testbed = crate::support::healthy(with_spares(3)).await;
+    let mut testbed = healthy(with_spares(3)).await;
     lines(&testbed, &["put", "kept", "1"]);
     for name in ["node3", "node2"] {
         lines(&testbed, &["cluster", "remove-node", name]);
@@ -164,7 +161,7 @@ async fn the_only_node_moves_to_another_machine() {
 /// Neither `drain` nor `recover` lets an operator stop or abandon nodes that a working cluster needs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_healthy_cluster_rejects_recovery_and_draining_a_majority() {
-    let mut testbed = crate::support::healthy(with_spares(3)).await;
+    let mut testbed = healthy(with_spares(3)).await;
     let drained: Vec<bool> = std::thread::scope(|scope| {
         let drain = |node: &Node| {
             let (name, addr) = (node.name.clone(), node.grpc());
@@ -251,7 +248,7 @@ async fn a_cluster_is_recovered_from_a_learner() {
 /// REC-1, REC-2
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_is_recovered_after_losing_its_majority() {
-    let mut testbed = crate::support::healthy(with_spares(3)).await;
+    let mut testbed = healthy(with_spares(3)).await;
     lines(&testbed, &["put", "kept", "before"]);
     for node in &mut testbed.cluster.nodes {
         node.kill9().expect("the node should be killed");
@@ -299,22 +296,19 @@ async fn a_cluster_is_recovered_after_losing_its_majority() {
 /// survivor must still not reuse any of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_survivor_does_not_reuse_the_revisions_of_lost_writes() {
-    let mut testbed =
-        crate::support::healthy(crate::support::test_cluster_of(crate::support::server_with_faults(), 3, "")).await;
+    let mut testbed = healthy(test_cluster_of(server_with_faults(), 3, "")).await;
     let put = |testbed: &TestCluster| {
         lines(testbed, &["put", "k", "v"])[0].rsplit(' ').next().unwrap().parse::<u64>().unwrap()
     };
     put(&testbed);
-    testbed.cluster.stop_all(crate::support::TIMEOUT).unwrap();
-    testbed.cluster.nodes.iter().for_each(|node| crate::support::put_file(node, "clock", "3600000"));
-    let mut testbed = crate::support::healthy(testbed).await;
+    testbed.cluster.stop_all(TIMEOUT).unwrap();
+    testbed.cluster.nodes.iter().for_each(|node| put_file(node, "clock", "3600000"));
+    let mut testbed = healthy(testbed).await;
     put(&testbed);
-    testbed.cluster.nodes.iter().for_each(|node| crate::support::put_file(node, "clock", "0"));
+    testbed.cluster.nodes.iter().for_each(|node| put_file(node, "clock", "0"));
     let ahead = put(&testbed);
-    crate::support::poll_until(async || {
-        testbed.cluster.nodes[2].get_json(&format!("/v1/kv?consistency=stale&revision={ahead}")).await
-    })
-    .await;
+    poll_until(async || testbed.cluster.nodes[2].get_json(&format!("/v1/kv?consistency=stale&revision={ahead}")).await)
+        .await;
     testbed.cluster.nodes[2].kill9().unwrap();
     // Lose more writes than the number of entries that the survivor will append itself.
     let lost = (0..30).map(|_| put(&testbed)).max().unwrap();

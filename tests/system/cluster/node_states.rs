@@ -2,7 +2,7 @@
 
 use super::members::{await_members, form_cluster, restart_empty, with_spares};
 use crate::support::{
-    await_json, await_reason, healthy, healthy_three, poll_until, recover, run, run_ok, run_recover, stop, test_cluster,
+    await_json, await_reason, healthy_three, one_node, poll_until, recover, run, run_ok, run_recover, stop,
 };
 use mareedb_testbed::cluster::{Node, Placement};
 use nix::sys::signal::Signal;
@@ -89,7 +89,7 @@ async fn mem_9_a_member_on_an_older_copy_of_its_directory_catches_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_node_clusters_can_swap_their_addresses() {
-    let mut testbeds = [healthy(test_cluster(1, "")).await, healthy(test_cluster(1, "")).await];
+    let mut testbeds = [one_node().await, one_node().await];
     let [one, other] = testbeds.each_mut().map(|testbed| &mut testbed.cluster.nodes[0]);
     let placements = [Placement::on(other.host), Placement::on(one.host)];
     [&mut *one, &mut *other].into_iter().for_each(stop);

@@ -1,10 +1,11 @@
 //! Tests that replicas converge to the same state, even if their settings differ or one was down for a long time.
 
-use crate::support::{TIMEOUT, test_cluster};
+use crate::support::{
+    TIMEOUT, await_healthy, healthy, healthy_three, one_node, poll_until, put_ok, stop, test_cluster,
+};
 use http::Method;
 use mareedb_testbed::cluster::Cluster;
 use mareedb_testbed::http::json_u64;
-use std::time::{Duration, Instant};
 
 /// Settings that retain only two log segments.
 const SMALL_LOG: &str = "[storage]\nsegment_bytes = 8388608\nlog_retain_bytes = 16777216\n";
@@ -25,23 +26,17 @@ async fn digests(cluster: &Cluster) -> Vec<(u64, String)> {
 
 /// DET-1: waits until all nodes have the same applied index and digest.
 async fn await_same_state(cluster: &Cluster) {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let digests = digests(cluster).await;
-        if digests.iter().all(|digest| *digest == digests[0]) {
-            return;
-        }
-        let index = digests[0].0;
-        assert!(Instant::now() < deadline, "DET-1 at {index}: {digests:?}\n{}", cluster.nodes[0].log_tail());
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    poll_until(async || match digests(cluster).await {
+        digests if digests.iter().all(|digest| *digest == digests[0]) => Ok(()),
+        digests => Err(format!("DET-1: {digests:?}\n{}", cluster.nodes[0].log_tail())),
+    })
+    .await;
 }
 
 /// Waits until all nodes have the same election history and `leader` won the latest election of both groups. Returns
 /// that history.
 async fn elections(cluster: &Cluster, leader: &str) -> serde_json::Value {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    poll_until(async || {
         let mut lists = Vec::new();
         for node in &cluster.nodes {
             lists.push(node.get_json("/v1/cluster/elections").await.unwrap());
@@ -51,46 +46,30 @@ async fn elections(cluster: &Cluster, leader: &str) -> serde_json::Value {
             items.iter().find(|item| item["group"] == group).cloned()
         };
         let known = ["0", "1"].iter().all(|group| newest(group).is_some_and(|item| item["leader"] == leader));
-        if known && lists.iter().all(|list| *list == lists[0]) {
-            return lists.swap_remove(0);
-        }
-        assert!(Instant::now() < deadline, "{lists:#?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        let is_agreed = known && lists.iter().all(|list| *list == lists[0]);
+        if is_agreed { Ok(lists.swap_remove(0)) } else { Err(format!("{lists:#?}")) }
+    })
+    .await
 }
 
 /// Transfers the leadership of all groups to a node.
 pub(super) async fn make_leader(cluster: &Cluster, name: &str) {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let response = cluster.nodes[0]
-            .client()
-            .request(
-                Method::POST,
-                &format!("/v1/cluster/transfer-leadership?to={name}"),
-                &[],
-                bytes::Bytes::new(),
-                TIMEOUT,
-            )
-            .await
-            .unwrap();
+    let path = format!("/v1/cluster/transfer-leadership?to={name}");
+    poll_until(async || {
+        let response = cluster.nodes[0].client().request(Method::POST, &path, &[], "".into(), TIMEOUT).await.unwrap();
         let status = cluster.nodes[0].get_json("/v1/cluster").await.unwrap();
-        let groups = status["groups"].as_array().unwrap();
-        if groups.iter().all(|group| group["leader"] == name) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{name} did not become leader: {response:?}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        let leads_all = status["groups"].as_array().unwrap().iter().all(|group| group["leader"] == name);
+        leads_all.then_some(()).ok_or(format!("{name} did not become leader: {response:?}"))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leaders_settings_apply_on_all_nodes_until_another_leads() {
-    let mut testbed = test_cluster(3, "");
+    let testbed = test_cluster(3, "");
     // Only the second node has a small quota.
     testbed.cluster.nodes[1].add_setting("storage", "quota_bytes = 1000").unwrap();
-    testbed.cluster.start_all().unwrap();
-    testbed.cluster.await_healthy(TIMEOUT).await.unwrap();
+    let testbed = healthy(testbed).await;
     let large = vec![b'v'; 2000];
     for (leader, status) in [("node1", 200), ("node2", 507), ("node3", 200)] {
         make_leader(&testbed.cluster, leader).await;
@@ -116,21 +95,17 @@ async fn the_leaders_settings_apply_on_all_nodes_until_another_leads() {
     let leader = &testbed.cluster.nodes[2];
     let before = leader.signal_daemon("consensusd", nix::sys::signal::Signal::SIGKILL).unwrap();
     leader.await_restart("consensusd", before, TIMEOUT).await.unwrap();
-    let response = leader.client().put("after", b"v").await.unwrap();
-    assert_eq!(response.status, 200, "{response:?}");
+    put_ok(leader, "after", b"v").await;
     assert_eq!(elections(&testbed.cluster, "node3").await, elections_before);
 }
 
 /// A follower does not accept leadership until it has appended an entry since it started.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_transferred_to_a_node_that_has_just_started() {
-    let mut testbed = test_cluster(3, "");
-    testbed.cluster.start_all().unwrap();
-    testbed.cluster.await_healthy(TIMEOUT).await.unwrap();
+    let mut testbed = healthy_three().await;
     make_leader(&testbed.cluster, "node1").await;
     let node = &mut testbed.cluster.nodes[1];
-    node.signal(nix::sys::signal::Signal::SIGTERM);
-    node.await_exit(TIMEOUT).unwrap();
+    stop(node);
     node.start().unwrap();
     testbed.cluster.await_healthy(TIMEOUT).await.unwrap();
     make_leader(&testbed.cluster, "node2").await;
@@ -144,11 +119,8 @@ async fn leadership_is_transferred_to_a_node_that_has_just_started() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_data_directory_without_its_log_is_damaged_not_new() {
-    let mut testbed = test_cluster(1, "");
-    testbed.cluster.start_all().unwrap();
-    testbed.cluster.await_healthy(TIMEOUT).await.unwrap();
-    let response = testbed.cluster.nodes[0].client().put("k", b"v").await.unwrap();
-    assert_eq!(response.status, 200, "{response:?}");
+    let mut testbed = one_node().await;
+    put_ok(&testbed.cluster.nodes[0], "k", b"v").await;
     // A graceful stop flushes the state to disk.
     testbed.cluster.stop_all(TIMEOUT).unwrap();
     let node = &mut testbed.cluster.nodes[0];
@@ -165,9 +137,7 @@ async fn a_data_directory_without_its_log_is_damaged_not_new() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_was_down_for_too_long_catches_up_by_a_snapshot() {
-    let mut testbed = test_cluster(3, SMALL_LOG);
-    testbed.cluster.start_all().unwrap();
-    testbed.cluster.await_healthy(TIMEOUT).await.unwrap();
+    let mut testbed = healthy(test_cluster(3, SMALL_LOG)).await;
     let leader = testbed.cluster.leader().await.unwrap();
     let (down, writer) = ((leader + 1) % 3, &testbed.cluster.nodes[leader]);
     let addr = writer.rest();
@@ -180,7 +150,7 @@ async fn a_node_that_was_down_for_too_long_catches_up_by_a_snapshot() {
         assert_eq!(response.status, 200, "{response:?}");
     }
     testbed.cluster.nodes[down].start().unwrap();
-    crate::support::await_healthy(&testbed).await;
+    await_healthy(&testbed).await;
     await_same_state(&testbed.cluster).await;
     let log = std::fs::read_to_string(&testbed.cluster.nodes[down].log).unwrap();
     assert!(

@@ -1,7 +1,7 @@
 //! Tests that the logs of real nodes show where a slow write spent its time.
 
 use super::replicas::make_leader;
-use crate::support::{TIMEOUT, healthy, metric, poll_until, test_cluster};
+use crate::support::{healthy, metric, poll_until, test_cluster};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::json_u64;
 use nix::sys::signal::{Signal, kill};
@@ -33,18 +33,12 @@ impl Drop for Stopped {
 
 /// Waits for a line in a node's log that contains all of `words`, and returns it.
 async fn await_log_line(node: &Node, words: &[&str]) -> String {
-    let found = async {
-        loop {
-            let log = fs::read_to_string(&node.log).expect("the log file should exist");
-            let mut lines = log.lines();
-            if let Some(line) = lines.find(|line| words.iter().all(|word| line.contains(word))) {
-                return line.to_owned();
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    let found = tokio::time::timeout(TIMEOUT, found).await;
-    found.unwrap_or_else(|_| panic!("no line with {words:?}: {}", node.log_tail()))
+    poll_until(async || {
+        let log = fs::read_to_string(&node.log).expect("the log file should exist");
+        let line = log.lines().find(|line| words.iter().all(|word| line.contains(word)));
+        line.map(str::to_owned).ok_or_else(|| format!("no line with {words:?}: {}", node.log_tail()))
+    })
+    .await
 }
 
 /// Returns the number of bytes that a node has submitted to its log.

@@ -1,7 +1,7 @@
 //! Tests HAProxy and nginx with the settings in docs/proxies.md. No request fails during a rolling restart of three
 //! nodes, although the clients do not retry.
 
-use crate::support::{TIMEOUT, TestCluster, block_on, healthy_three, poll_until};
+use crate::support::{TIMEOUT, TestCluster, await_healthy, block_on, healthy_three, poll_until};
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::http::Client;
@@ -100,11 +100,7 @@ async fn rolling_restart_behind(start: impl FnOnce(&TestCluster, SocketAddr, &Pa
     };
     let log = || std::fs::read_to_string(dir.path().join("proxy.log")).unwrap_or_default();
     let mut first = Client::new(listen);
-    let started = std::time::Instant::now();
-    while !matches!(first.get("/readyz").await, Ok(response) if response.status == 200) {
-        assert!(started.elapsed() < TIMEOUT, "{}", log());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    poll_until(async || first.get("/readyz").await.ok().filter(|it| it.status == 200).ok_or_else(log)).await;
     let traffic = Arc::new(Traffic::default());
     let clients = (0..CLIENTS).map(|index| tokio::spawn(run_client(index, listen, traffic.clone())));
     let clients: Vec<_> = clients.collect();
@@ -116,7 +112,7 @@ async fn rolling_restart_behind(start: impl FnOnce(&TestCluster, SocketAddr, &Pa
         node.signal(Signal::SIGTERM);
         assert_eq!(node.await_exit(TIMEOUT).unwrap(), Some(0), "{}", node.log_tail());
         node.start().unwrap();
-        crate::support::await_healthy(&testbed).await;
+        await_healthy(&testbed).await;
     }
     traffic.await_progress(log).await;
     traffic.stop.store(true, Ordering::Relaxed);

@@ -2,8 +2,8 @@
 
 use crate::cluster::healing::quarantine_all_nodes;
 use crate::support::{
-    TIMEOUT, TestCluster, healthy, is_degraded_by, leads_nothing, poll_until, put_file, run_ok, server_with_faults,
-    test_cluster_of,
+    TIMEOUT, TestCluster, await_healthy, await_status, call, healthy, is_degraded_by, leads_nothing, poll_until,
+    put_file, run_ok, server_with_faults, test_cluster_of,
 };
 use bytes::Bytes;
 use http::Method;
@@ -16,17 +16,7 @@ const DAY_MS: u64 = 86_400_000;
 
 /// Writes a key, using its name as the idempotency key, and returns the revision.
 async fn put(node: &Node, key: &str) -> u64 {
-    let response = node
-        .client()
-        .request(
-            Method::PUT,
-            &format!("/v1/kv/{key}"),
-            &[("idempotency-key", key)],
-            Bytes::from_static(b"value"),
-            Duration::from_secs(10),
-        )
-        .await
-        .unwrap_or_else(|error| panic!("{key}: {error}"));
+    let response = call(node, Method::PUT, &format!("/v1/kv/{key}"), &[("idempotency-key", key)], b"value").await;
     let body: Value = response.json();
     let revision = body["revision"].as_str().and_then(|text| text.parse().ok());
     revision.unwrap_or_else(|| panic!("{key}: {} {body}", response.status))
@@ -49,17 +39,12 @@ async fn make_leader(testbed: &TestCluster, index: usize) {
 /// Waits until a node's `mareedb_clock_ahead` metric equals `ahead`.
 async fn await_clock_metric(node: &Node, ahead: u8) {
     let line = format!("\nmareedb_clock_ahead {ahead}\n");
-    let started = std::time::Instant::now();
-    loop {
-        let mut client = node.client();
-        let response = client.request(Method::GET, "/metrics", &[], Bytes::new(), TIMEOUT).await;
-        let text = response.map(|response| String::from_utf8_lossy(&response.body).into_owned());
-        if text.is_ok_and(|text| text.contains(&line)) {
-            return;
-        }
-        assert!(started.elapsed() < TIMEOUT, "{}: mareedb_clock_ahead did not become {ahead}", node.name);
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    poll_until(async || {
+        let page = node.client().request(Method::GET, "/metrics", &[], Bytes::new(), TIMEOUT).await;
+        let has_line = page.is_ok_and(|page| String::from_utf8_lossy(&page.body).contains(&line));
+        has_line.then_some(()).ok_or(format!("{}: mareedb_clock_ahead did not become {ahead}", node.name))
+    })
+    .await;
 }
 
 /// LIN-3: a node whose clock is known to be ahead can become leader, but its clock never affects revisions. This holds
@@ -79,7 +64,7 @@ async fn a_leader_whose_clock_is_known_to_be_ahead_uses_its_peers_time() {
         if round == "restart" {
             node.signal_daemon("consensusd", Signal::SIGKILL);
         }
-        testbed.cluster.await_status(TIMEOUT, ahead).await.unwrap_or_else(|error| panic!("{error}"));
+        await_status(&testbed, ahead).await;
         // After this delay the node would follow a jump that it did not know to be wrong. Nothing should happen, so
         // there is no event to wait for.
         tokio::time::sleep(Duration::from_secs(11)).await;
@@ -128,18 +113,14 @@ async fn a_leader_whose_clock_jumps_ahead_transfers_leadership_and_nothing_expir
     put_file(node, "clock", &DAY_MS.to_string());
     // The node may still be the leader here. The request is repeated below, after the transfer.
     assert_eq!(put(node, "before").await, first);
-    testbed
-        .cluster
-        .await_status(TIMEOUT, |status| is_degraded_by(status, "CLOCK_AHEAD", name) && leads_nothing(status, name))
-        .await
-        .unwrap_or_else(|error| panic!("{error}"));
+    await_status(&testbed, |status| is_degraded_by(status, "CLOCK_AHEAD", name) && leads_nothing(status, name)).await;
     await_clock_metric(node, 1).await;
     assert_eq!(put(node, "before").await, first, "the write was applied twice");
     let later = put(node, "after").await;
     let hour = (DAY_MS / 24) << 18;
     assert!(later > first && later < first + hour, "{first}, {later}");
     put_file(node, "clock", "0");
-    crate::support::await_healthy(&testbed).await;
+    await_healthy(&testbed).await;
     await_clock_metric(node, 0).await;
     // When all clocks jump, no clock is ahead of the majority, so revisions follow the jump.
     for node in &testbed.cluster.nodes {

@@ -1,8 +1,8 @@
 //! Tests stalled, failed and full disks on real nodes.
 
 use crate::support::{
-    TIMEOUT, TestCluster, healthy, is_degraded_by, leads_nothing, put_file, server_with_faults, stop_and_verify,
-    test_cluster, test_cluster_of,
+    TIMEOUT, TestCluster, await_healthy, await_status, healthy, is_degraded_by, leads_nothing, light_load, one_node,
+    poll_until, put_file, put_ok, server_with_faults, stop_and_verify, test_cluster_of,
 };
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::load::{Load, Plan};
@@ -19,13 +19,8 @@ fn set_faults(node: &Node, faults: &str) {
 /// Starts a write load on all nodes except `excluded`.
 fn load(testbed: &TestCluster, excluded: usize, prefix: &str) -> Load {
     let nodes = testbed.cluster.nodes.iter().enumerate();
-    Load::start(Plan {
-        targets: nodes.filter(|(index, _)| *index != excluded).map(|(_, node)| node.rest()).collect(),
-        clients: 4,
-        rate: 100,
-        value_bytes: 100,
-        prefix: prefix.into(),
-    })
+    let others = nodes.filter(|(index, _)| *index != excluded).map(|(_, node)| node);
+    Load::start(Plan { clients: 4, ..light_load(others, prefix) })
 }
 
 /// LIVE-3: leadership moves away, every node's status reports the stall, and the cluster becomes healthy when the disk
@@ -44,15 +39,11 @@ async fn a_leader_whose_disk_stalls_transfers_leadership_and_later_recovers() {
     };
     testbed.cluster.await_status(Duration::from_secs(10), moved).await.unwrap_or_else(|error| panic!("{error}"));
     // The node still forwards requests, although its replicas cannot append.
-    let put = node.client().put("forwarded", b"v").await.unwrap();
-    assert_eq!(put.status, 200, "{put:?}");
-    let (before, since) = (load.acknowledged(), std::time::Instant::now());
-    while load.acknowledged() < before + 50 {
-        assert!(since.elapsed() < TIMEOUT, "writes made no progress during the disk stall");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    put_ok(node, "forwarded", b"v").await;
+    let goal = load.acknowledged() + 50;
+    poll_until(async || (load.acknowledged() >= goal).then_some(()).ok_or("writes stalled with the disk".into())).await;
     set_faults(node, "");
-    crate::support::await_healthy(&testbed).await;
+    await_healthy(&testbed).await;
     stop_and_verify(&testbed, load).await;
 }
 
@@ -77,7 +68,7 @@ async fn a_node_whose_disk_fails_does_not_start_until_the_marker_is_removed() {
         assert!(log.contains(marker.to_str().unwrap()), "{log}");
         fs::remove_file(marker).unwrap();
         node.start().unwrap();
-        crate::support::await_healthy(&testbed).await;
+        await_healthy(&testbed).await;
         stop_and_verify(&testbed, load).await;
     }
 }
@@ -86,8 +77,7 @@ async fn a_node_whose_disk_fails_does_not_start_until_the_marker_is_removed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_on_a_full_disk_restarts_and_reports_it() {
     let mut testbed = healthy(test_cluster_of(server_with_faults(), 1, "")).await;
-    let response = testbed.cluster.nodes[0].client().put("k", b"v").await.unwrap();
-    assert_eq!(response.status, 200, "{response:?}");
+    put_ok(&testbed.cluster.nodes[0], "k", b"v").await;
     for free_bytes in [4 << 20, 0, 0] {
         set_faults(&testbed.cluster.nodes[0], &format!("room={free_bytes}"));
         let node = &mut testbed.cluster.nodes[0];
@@ -101,22 +91,21 @@ async fn a_node_on_a_full_disk_restarts_and_reports_it() {
             full.any(|reason| reason["message"].as_str().unwrap().contains("node1"))
                 && (free_bytes == 0 || status["verdict"] == "degraded")
         };
-        testbed.cluster.await_status(TIMEOUT, full).await.unwrap_or_else(|error| panic!("{error}"));
+        await_status(&testbed, full).await;
         if free_bytes > 0 {
             let read = testbed.cluster.nodes[0].client().get("/v1/kv/k").await.unwrap();
             assert_eq!((read.status.as_u16(), &*read.body), (200, &b"v"[..]));
         }
     }
     set_faults(&testbed.cluster.nodes[0], "");
-    crate::support::await_healthy(&testbed).await;
-    let response = testbed.cluster.nodes[0].client().put("k", b"w").await.unwrap();
-    assert_eq!(response.status, 200, "{response:?}");
+    await_healthy(&testbed).await;
+    put_ok(&testbed.cluster.nodes[0], "k", b"w").await;
 }
 
 /// Otherwise the node would keep writing to its open files, and the writes that it acknowledged would be lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_exits_when_its_data_directory_is_deleted() {
-    let mut testbed = healthy(test_cluster(1, "")).await;
+    let mut testbed = one_node().await;
     let node = &mut testbed.cluster.nodes[0];
     // Rename first so that the directory disappears atomically. A partly deleted directory counts as corruption, which
     // has a different exit code.

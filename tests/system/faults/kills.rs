@@ -1,18 +1,12 @@
 //! Tests that no acknowledged write is lost when daemons and nodes are killed under load.
 
-use crate::support::{TIMEOUT, TestCluster, healthy_three, stop_and_verify};
+use crate::support::{TIMEOUT, TestCluster, await_healthy, healthy_three, light_load, put_ok, stop_and_verify};
 use mareedb_testbed::cluster::DAEMONS;
 use mareedb_testbed::failover::{Failure, Role, fail_daemon, kill_leader_node};
 use mareedb_testbed::load::{Load, Plan};
 
 fn load(testbed: &TestCluster, prefix: &str) -> Load {
-    Load::start(Plan {
-        targets: testbed.cluster.nodes.iter().map(|node| node.rest()).collect(),
-        clients: 6,
-        rate: 200,
-        value_bytes: 100,
-        prefix: prefix.into(),
-    })
+    Load::start(Plan { rate: 200, ..light_load(&testbed.cluster.nodes, prefix) })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -62,7 +56,7 @@ async fn acknowledged_writes_survive_killing_all_nodes_simultaneously() {
         node.kill9().unwrap();
     }
     testbed.cluster.start_all().unwrap();
-    crate::support::await_healthy(&testbed).await;
+    await_healthy(&testbed).await;
     stop_and_verify(&testbed, load).await;
 }
 
@@ -72,8 +66,7 @@ async fn a_restarted_storaged_serves_reads_without_a_further_write() {
     let leader = testbed.cluster.leader().await.expect("the cluster should have a leader");
     let node = &testbed.cluster.nodes[leader];
     for number in 0..50 {
-        let response = node.client().put(&format!("k{number}"), b"v").await.unwrap();
-        assert_eq!(response.status, 200, "{response:?}");
+        put_ok(node, &format!("k{number}"), b"v").await;
     }
     let pid = node.signal_daemon("storaged", nix::sys::signal::Signal::SIGKILL).expect("the process should be running");
     // LIN-1

@@ -1,6 +1,6 @@
 //! Tests nodes that are paused (SIGSTOP) and resumed while requests are waiting.
 
-use crate::support::{TIMEOUT, healthy, healthy_three, put_file, server_with_faults, test_cluster_of};
+use crate::support::{TIMEOUT, healthy, healthy_three, put_file, put_ok, server_with_faults, test_cluster_of};
 use mareedb_api::v1::PutRequest;
 use mareedb_api::v1::kv_client::KvClient;
 use mareedb_history::check::late;
@@ -42,12 +42,6 @@ fn send_put(mut stream: &TcpStream, key: &str, value: &str) {
     stream.write_all(request.as_bytes()).expect("the request should be sent");
 }
 
-async fn put(node: &Node, key: &str, value: &str) {
-    let response = node.client().put(key, value.as_bytes()).await;
-    let status = response.map(|response| response.status.as_u16());
-    assert!(matches!(status, Ok(200)), "{key}: {status:?}");
-}
-
 /// ONCE-2: the waiting writes get a 503 response with the reason, and their connections are closed. Requests on new
 /// connections are served.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -63,14 +57,14 @@ async fn writes_that_waited_while_their_node_was_paused_are_not_applied() {
         let mut response = [0; 12];
         (&before).read_exact(&mut response).expect("the node should respond");
         assert_eq!(&response, b"HTTP/1.1 200");
-        put(other, "meanwhile", "first").await;
+        put_ok(other, "meanwhile", b"first").await;
         signal_all(node, Signal::SIGSTOP);
         let meanwhile = connect(node);
         send_put(&before, "before", "old");
         send_put(&meanwhile, "meanwhile", "old");
         tokio::time::sleep(PAUSE).await;
         for key in ["before", "meanwhile"] {
-            put(other, key, "new").await;
+            put_ok(other, key, b"new").await;
         }
         signal_all(node, Signal::SIGCONT);
         for mut waited in [before, meanwhile] {
@@ -84,7 +78,7 @@ async fn writes_that_waited_while_their_node_was_paused_are_not_applied() {
             let response = other.client().get(&format!("/v1/kv/{key}")).await.unwrap();
             assert_eq!(response.body, "new", "{key}");
         }
-        put(node, "after", "it serves").await;
+        put_ok(node, "after", b"it serves").await;
     }
 }
 
@@ -119,7 +113,7 @@ async fn overwrite_during_pause(frozen: &Node, other: &Node, keys: &[String]) ->
     let recorder = Recorder::in_memory();
     let call = |key: &String, value: &str| Call::Put { key: key.clone(), value: value.to_owned() };
     for key in keys {
-        put(frozen, key, "first").await;
+        put_ok(frozen, key, b"first").await;
     }
     signal_all(frozen, Signal::SIGSTOP);
     // The connections stay open, so that the node cannot see that the clients have given up.

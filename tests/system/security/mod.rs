@@ -11,7 +11,7 @@ mod tls;
 mod users;
 
 use crate::support::{TIMEOUT, TestCluster, code_and_text};
-use crate::support::{await_healthy, poll_until, stop};
+use crate::support::{await_healthy, light_load, poll_until, stop};
 use mareedb_client::{Client, Connection, Credentials, Error, ErrorCode, Security};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::load::{Load, Plan};
@@ -108,13 +108,7 @@ const DENIED: Option<ErrorCode> = Some(ErrorCode::PermissionDenied);
 const UNAUTHENTICATED: Option<ErrorCode> = Some(ErrorCode::Unauthenticated);
 
 fn load(testbed: &TestCluster) -> Load {
-    Load::start(Plan {
-        targets: testbed.cluster.nodes.iter().map(Node::rest).collect(),
-        clients: 6,
-        rate: 60,
-        value_bytes: 200,
-        prefix: "load-".into(),
-    })
+    Load::start(Plan { rate: 60, value_bytes: 200, ..light_load(&testbed.cluster.nodes, "load-") })
 }
 
 /// Reruns a CLI command until its output contains `expected`.

@@ -5,8 +5,12 @@ pub mod peer;
 pub mod real_etcd;
 pub mod releases;
 
+use bytes::Bytes;
+use http::Method;
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options, Placement};
-use mareedb_testbed::load::{Load, check};
+use mareedb_testbed::http::{Response, json_u64};
+use mareedb_testbed::load::{Load, Plan, check};
+use mareedb_testbed::net::Network;
 use mareedb_testbed::tls::{self, Protection};
 use serde_json::Value;
 use std::fs;
@@ -66,6 +70,15 @@ pub fn are_installed(programs: &[&str]) -> bool {
     missing.is_none()
 }
 
+/// Returns whether network namespaces can be created, and reports the test as skipped if not.
+pub fn has_namespaces() -> bool {
+    let is_available = Network::is_available();
+    if !is_available {
+        eprintln!("SKIPPED: network namespaces need root, ip and nsenter");
+    }
+    is_available
+}
+
 /// Prepares `count` nodes without starting them.
 pub fn test_cluster(count: u8, config: &str) -> TestCluster {
     test_cluster_of(env!("CARGO_BIN_EXE_maree-db-server").into(), count, config)
@@ -110,6 +123,11 @@ pub fn test_cluster_at(placements: &[Placement]) -> TestCluster {
     TestCluster::from_parts(cluster.expect("the configuration files should be writable"), dir)
 }
 
+/// Starts a cluster of one node and waits until it is healthy.
+pub async fn one_node() -> TestCluster {
+    healthy(test_cluster(1, "")).await
+}
+
 /// Starts three nodes and waits until they have formed a healthy cluster.
 pub async fn healthy_three() -> TestCluster {
     healthy(test_cluster(3, "")).await
@@ -127,6 +145,11 @@ pub async fn healthy(mut testbed: TestCluster) -> TestCluster {
 pub async fn await_healthy(testbed: &TestCluster) {
     let is_healthy = testbed.cluster.await_healthy(TIMEOUT).await;
     is_healthy.unwrap_or_else(|error| panic!("{error}"));
+}
+
+/// Waits until the cluster status of every running node satisfies `predicate`.
+pub async fn await_status(testbed: &TestCluster, predicate: impl Fn(&Value) -> bool) {
+    testbed.cluster.await_status(TIMEOUT, predicate).await.unwrap_or_else(|error| panic!("{error}"));
 }
 
 /// Calls `poll` until it succeeds, for state changes that nodes send no event for. Panics with the last error after
@@ -159,6 +182,19 @@ pub async fn await_json(node: &Node, path: &str, predicate: impl Fn(&Value) -> b
     .await
 }
 
+/// Sends a REST request, and panics unless a response arrives within ten seconds.
+pub async fn call(node: &Node, method: Method, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Response {
+    let (body, limit) = (Bytes::copy_from_slice(body), Duration::from_secs(10));
+    node.client().request(method, path, headers, body, limit).await.unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+/// Writes a key over REST, asserts that the write succeeds, and returns its revision.
+pub async fn put_ok(node: &Node, key: &str, value: &[u8]) -> u64 {
+    let response = call(node, Method::PUT, &format!("/v1/kv/{key}"), &[], value).await;
+    assert_eq!(response.status, 200, "{key} through {}: {response:?}", node.name);
+    json_u64(&response.json()["revision"]).expect("the response should have a revision")
+}
+
 /// Stops a node gracefully.
 pub fn stop(node: &mut Node) {
     node.signal(nix::sys::signal::Signal::SIGTERM);
@@ -186,8 +222,13 @@ pub async fn await_one_leader(testbed: &TestCluster) {
         let groups = status["groups"].as_array().expect("the status should list the groups");
         groups.iter().all(|group| group["leader"] == groups[0]["leader"])
     };
-    let agreed = testbed.cluster.await_status(TIMEOUT, has_one_leader).await;
-    agreed.unwrap_or_else(|error| panic!("{error}"));
+    await_status(testbed, has_one_leader).await;
+}
+
+/// Returns the plan of a light write load through `nodes`.
+pub fn light_load<'a>(nodes: impl IntoIterator<Item = &'a Node>, prefix: &str) -> Plan {
+    let targets = nodes.into_iter().map(Node::rest).collect();
+    Plan { targets, clients: 6, rate: 100, value_bytes: 100, prefix: prefix.into() }
 }
 
 /// Stops a load, and asserts that no request failed and that every node has applied each acknowledged write exactly
@@ -333,7 +374,7 @@ pub fn recover(node: &mut Node) {
 
 /// Returns the value of an integer metric, or 0 if the node does not report it. `series` includes any labels.
 pub async fn metric(node: &Node, series: &str) -> u64 {
-    let page = node.client().request(http::Method::GET, "/metrics", &[], bytes::Bytes::new(), TIMEOUT).await.unwrap();
+    let page = node.client().request(Method::GET, "/metrics", &[], Bytes::new(), TIMEOUT).await.unwrap();
     let page = String::from_utf8_lossy(&page.body);
     let value = page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
     value.map_or(0, |value| value.parse().unwrap())

@@ -28,8 +28,7 @@ async fn invalid_input_is_rejected_before_it_can_crash_a_daemon() {
         let reply = open(node, member.clone()).await.call(propose).await.unwrap();
         assert!(matches!(&reply, Reply::Proposed(Err(ConsensusError::Rejected(_)))), "{reply:?}");
     }
-    let put = node.client().put("after", b"v").await.unwrap();
-    assert_eq!(put.status, 200, "{put:?}");
+    put_ok(node, "after", b"v").await;
     assert_eq!(pids(), before, "{}", node.log_tail());
 }
 
@@ -44,8 +43,7 @@ async fn concurrent_large_responses_all_arrive_without_crashing_a_daemon() {
     let testbed = one_node().await;
     let node = &testbed.cluster.nodes[0];
     let large = vec![b'v'; 1400 << 10];
-    let put = node.client().put("large", &large).await.unwrap();
-    assert_eq!(put.status, 200, "{put:?}");
+    put_ok(node, "large", &large).await;
     let before = node.daemon_pid("storaged");
     // Each response is 1.9 MB. Together they exceed the maximum message size of every ring.
     let read =

@@ -117,13 +117,9 @@ async fn cross_origin_requests_are_rejected_unless_the_origin_is_allowed() {
     assert!(!get.headers.contains_key("access-control-allow-origin"));
     drop(testbed);
 
-    let mut testbed = super::test_cluster(1, "");
-    let file = &testbed.cluster.nodes[0].config;
-    let text = std::fs::read_to_string(file).unwrap();
-    let allowed = format!("[server]\norigins = [\"{origin}\"]\n");
-    std::fs::write(file, text.replacen("[server]\n", &allowed, 1)).unwrap();
-    testbed.cluster.start_all().unwrap();
-    testbed.cluster.await_healthy(TIMEOUT).await.unwrap();
+    let testbed = test_cluster(1, "");
+    testbed.cluster.nodes[0].add_setting("server", &format!("origins = [\"{origin}\"]")).unwrap();
+    let testbed = healthy(testbed).await;
     let node = &testbed.cluster.nodes[0];
     let put = call(node, Method::PUT, "/v1/kv/k", &cross_origin, b"1").await;
     assert_eq!(put.status, 200, "{put:?}");
@@ -144,8 +140,7 @@ async fn cross_origin_requests_are_rejected_unless_the_origin_is_allowed() {
 async fn reads_that_wait_for_a_revision_do_not_block_others() {
     let testbed = healthy(test_cluster(1, "[limits]\nrequests_in_flight_max = 8\n")).await;
     let node = &testbed.cluster.nodes[0];
-    let put = call(node, Method::PUT, "/v1/kv/k", &[], b"1").await.json();
-    let newest: u64 = put["revision"].as_str().unwrap().parse().unwrap();
+    let newest = put_ok(node, "k", b"1").await;
     let future_read = format!("/v1/kv/k?consistency=stale&timeout_ms=3000&revision={}", newest << 1);
     let mut waits = Vec::new();
     for _ in 0..8 {

@@ -45,8 +45,7 @@ async fn a_transaction_whose_response_cannot_be_encoded_reports_whether_it_was_a
     assert_error(&get, 404, "NOT_FOUND");
     assert!(message(&get).contains(r"'\xff'"), "{get:?}");
 
-    let put = call(node, Method::PUT, "/v1/kv/binary", &[], &[0xff]).await;
-    assert_eq!(put.status, 200, "{put:?}");
+    put_ok(node, "binary", &[0xff]).await;
     let only_read = br#"{"success":[{"get":{"key":"binary"}}]}"#;
     let writes = br#"{"success":[{"get":{"key":"binary"}},{"put":{"key":"x","value":"1"}}]}"#;
     let path = "/v1/txn?encoding=utf8";
@@ -109,8 +108,7 @@ async fn errors_name_the_field_of_the_request_and_the_key() {
 async fn every_request_accepts_a_timeout_and_an_encoding() {
     let testbed = one_node().await;
     let node = &testbed.cluster.nodes[0];
-    let put = call(node, Method::PUT, "/v1/kv/a", &[], b"1").await;
-    assert_eq!(put.status, 200, "{put:?}");
+    put_ok(node, "a", b"1").await;
     for (method, path) in [
         (Method::GET, "/v1/kv/a"),
         (Method::GET, "/v1/kv"),
@@ -158,8 +156,7 @@ async fn a_scan_continues_after_the_longest_key_and_waits_for_a_slow_reader() {
     let value = vec![b'v'; 1 << 20];
     let keys = ["a", &longest, "l", "m", "n", "o", "p", "q"];
     for key in keys {
-        let put = node.client().put(key, &value).await.unwrap();
-        assert_eq!(put.status, 200, "{put:?}");
+        put_ok(node, key, &value).await;
     }
     let (mut seen, mut token) = (0, String::new());
     loop {
@@ -214,8 +211,7 @@ async fn idle_connections_do_not_block_others_and_are_closed() {
     // This request's headers are incomplete.
     idle.push(connect_and_send(node, b"GET /v1/cluster HTTP/1.1\r\nhost:").await);
     tokio::time::sleep(Duration::from_millis(200)).await;
-    let put = call(node, Method::PUT, "/v1/kv/a", &[], b"1").await;
-    assert_eq!(put.status, 200, "{put:?}");
+    put_ok(node, "a", b"1").await;
     let deadline = Instant::now() + Duration::from_secs(20);
     for stream in &mut idle {
         let left = deadline.saturating_duration_since(Instant::now());
@@ -248,27 +244,22 @@ async fn request_bodies_are_limited_in_time_and_memory() {
         held.push(stream);
     }
     let rejected = futures::future::join_all(held.iter_mut().map(|stream| async {
-        let response = tokio::time::timeout(Duration::from_secs(1), async {
-            let mut bytes = vec![0; 4096];
-            let count = stream.read(&mut bytes).await.unwrap_or_default();
-            String::from_utf8_lossy(&bytes[..count]).into_owned()
-        });
+        let response = tokio::time::timeout(Duration::from_secs(1), read_some(stream, TIMEOUT));
         response.await.is_ok_and(|text| text.contains("HTTP/1.1 429") && text.contains("retry-after: 1"))
     }))
     .await;
     let rejected = rejected.into_iter().filter(|rejected| *rejected).count();
     assert!((1..=12).contains(&rejected), "{rejected} of 24 requests were rejected");
     drop(held);
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    poll_until(async || {
         let put = call(node, Method::PUT, "/v1/kv/a", &[], &[b'v'; 65_536]).await;
         if put.status == 200 {
-            break;
+            return Ok(());
         }
         assert_error(&put, 429, "OVERLOADED");
-        assert!(Instant::now() < deadline, "the memory of rejected bodies was not released");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        Err("the memory of rejected bodies was not released".into())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -278,8 +269,7 @@ async fn responses_that_are_not_read_are_limited_in_memory_and_time() {
     let testbed = node_with(small).await;
     let node = &testbed.cluster.nodes[0];
     for (key, bytes) in [("large", VALUE_BYTES), ("small", 1)] {
-        let put = node.client().put(key, &vec![b'v'; bytes]).await.unwrap();
-        assert_eq!(put.status, 200, "{put:?}");
+        put_ok(node, key, &vec![b'v'; bytes]).await;
     }
     let streams = async {
         let mut clients = vec![client_without_window(node).await; 256];
@@ -348,11 +338,8 @@ async fn await_closed_by_peer(stream: &TcpStream) {
     };
     let (own, other) = (stream.local_addr().unwrap(), stream.peer_addr().unwrap());
     let established = format!("{} {} 01", in_proc(other), in_proc(own));
-    let deadline = Instant::now() + TIMEOUT;
-    while std::fs::read_to_string("/proc/net/tcp").unwrap().contains(&established) {
-        assert!(Instant::now() < deadline, "the node did not close an unread connection");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let is_open = || std::fs::read_to_string("/proc/net/tcp").unwrap().contains(&established);
+    poll_until(async || (!is_open()).then_some(()).ok_or("the node did not close an unread connection".into())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -361,14 +348,8 @@ async fn a_grpc_message_that_is_too_large_to_be_read_gets_the_same_error_code() 
     let node = &testbed.cluster.nodes[0];
     let mut client = KvClient::connect(format!("http://{}", node.grpc())).await.unwrap();
     for bytes in [(1536 << 10) + 1, 3 << 20, 6 << 20] {
-        let large = client
-            .put(PutRequest {
-                key: Bytes::from_static(b"k"),
-                value: Bytes::from(vec![0; bytes]),
-                ..PutRequest::default()
-            })
-            .await
-            .unwrap_err();
+        let put = PutRequest { key: "k".into(), value: vec![0; bytes].into(), ..PutRequest::default() };
+        let large = client.put(put).await.unwrap_err();
         let error = ApiError::from_status(&large);
         let code = error.as_ref().map(|error| error.code);
         assert_eq!(code, Some(ErrorCode::ValueTooLarge), "{bytes}: {large:?}");
@@ -390,7 +371,6 @@ async fn leadership_transfer_completes_before_it_responds() {
         (status["leader"].as_str().map(str::to_owned), leaders)
     };
     let mut moved = 0;
-    let deadline = Instant::now() + TIMEOUT;
     for index in [0, 1, 2] {
         let (before, _) = leaders_of(index).await;
         let response = transfer(index, "").await;
@@ -408,15 +388,12 @@ async fn leadership_transfer_completes_before_it_responds() {
     // A transfer to a named node moves all groups.
     for index in [0, 1, 2] {
         let name = testbed.cluster.nodes[index].name.clone();
-        loop {
-            let response = transfer(0, &format!("?to={name}")).await;
-            if response.status == 200 {
-                assert_eq!(response.json()["leader"], name.as_str());
-                break;
-            }
-            assert!(Instant::now() < deadline, "{response:?}");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        let response = poll_until(async || match transfer(0, &format!("?to={name}")).await {
+            response if response.status == 200 => Ok(response),
+            response => Err(format!("{response:?}")),
+        })
+        .await;
+        assert_eq!(response.json()["leader"], name.as_str());
         let (_, leaders) = leaders_of(0).await;
         assert!(leaders.iter().all(|leader| *leader == name.as_str()), "{leaders:?}");
         // A transfer to the current leader succeeds.

@@ -5,7 +5,6 @@ use super::*;
 use crate::support::api_spec::ApiSpec;
 use mareedb_api::v1::cluster_client::ClusterClient;
 use mareedb_api::v1::{AddNodeRequest, CancelJobRequest, DrainNodeRequest, FinalizeRequest, RemoveNodeRequest};
-use std::time::Instant;
 
 /// A membership request that can be sent over REST or gRPC.
 #[derive(Clone, Debug)]
@@ -108,19 +107,15 @@ async fn members(node: &Node) -> Value {
 
 /// Waits until a new cluster has finished its automatic jobs, and checks that finalizing it is then a no-op.
 async fn settle(node: &Node, description: &ApiSpec) {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    poll_until(async || {
         let path = "/v1/cluster/finalize";
         let response = call(node, Method::POST, path, &[], b"").await;
         // The request is rejected until all members have reported their versions.
         description.check(&Method::POST, path, &response);
-        if response.json() == serde_json::json!({"jobs": []}) {
-            break;
-        }
-        assert!(Instant::now() < deadline, "{response:?}\n{}", node.log_tail());
-        // Poll as an operator would, because the node sends no event to wait for.
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        let is_settled = response.json() == serde_json::json!({"jobs": []});
+        is_settled.then_some(()).ok_or_else(|| format!("{response:?}\n{}", node.log_tail()))
+    })
+    .await;
     let mut client = ClusterClient::connect(format!("http://{}", node.grpc())).await.expect("failed to connect");
     let again = client.finalize(FinalizeRequest::default()).await;
     assert_eq!(again.expect("finalizing again should succeed").into_inner().jobs, []);
@@ -128,17 +123,12 @@ async fn settle(node: &Node, description: &ApiSpec) {
 
 /// Starts three members, and a fourth node that waits to be added.
 async fn three_members_and_a_spare() -> TestCluster {
-    let mut testbed = test_cluster(4, "");
-    let members: Vec<_> = testbed.cluster.nodes[..3].iter().map(|node| node.host).collect();
-    for (index, node) in testbed.cluster.nodes.iter_mut().enumerate() {
-        node.set_peers(&members).expect("failed to set the peers");
-        if index < 3 {
-            node.start().expect("failed to start the node");
-        }
+    let mut testbed = crate::cluster::members::with_spares(4);
+    for node in &mut testbed.cluster.nodes[..3] {
+        node.start().expect("failed to start the node");
     }
     let formed = |status: &Value| status["verdict"] == "healthy" && status["members_online"] == 3;
-    let formed = testbed.cluster.await_status(TIMEOUT, formed).await;
-    formed.unwrap_or_else(|reason| panic!("{reason}"));
+    await_status(&testbed, formed).await;
     testbed.cluster.nodes[3].start().expect("failed to start the node");
     let command = format!("maree-db-cli cluster add-node {}", testbed.cluster.nodes[3].grpc());
     let suggests_add_node = |status: &Value| {
@@ -149,8 +139,7 @@ async fn three_members_and_a_spare() -> TestCluster {
             message.contains(&command)
         })
     };
-    let suggested = testbed.cluster.await_status(TIMEOUT, suggests_add_node).await;
-    suggested.unwrap_or_else(|reason| panic!("{reason}"));
+    await_status(&testbed, suggests_add_node).await;
     testbed
 }
 
@@ -225,8 +214,7 @@ async fn invalid_membership_changes_are_rejected_without_side_effects() {
     let dead = testbed.cluster.nodes[member].name.clone();
     let is_seen =
         |status: &Value| crate::support::is_degraded_by(status, "MEMBER_DOWN", &dead) && !status["leader"].is_null();
-    let seen = testbed.cluster.await_status(TIMEOUT, is_seen).await;
-    seen.unwrap_or_else(|reason| panic!("{reason}"));
+    await_status(&testbed, is_seen).await;
     let node = &testbed.cluster.nodes[contacted];
     for needed in [&node.name, &testbed.cluster.nodes[leader].name] {
         let rejection =

@@ -8,7 +8,7 @@ mod members;
 mod status;
 mod tamperlock;
 
-use crate::support::{TIMEOUT, TestCluster, cli, test_cluster};
+use crate::support::{TIMEOUT, TestCluster, await_status, call, cli, one_node, poll_until, put_ok, test_cluster};
 use bytes::Bytes;
 use http::Method;
 use mareedb_api::v1::kv_client::KvClient;
@@ -17,20 +17,6 @@ use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::Response;
 use serde_json::Value;
 use std::time::Duration;
-
-async fn one_node() -> TestCluster {
-    let mut testbed = test_cluster(1, "");
-    testbed.cluster.start_all().unwrap();
-    crate::support::await_healthy(&testbed).await;
-    testbed
-}
-
-async fn call(node: &Node, method: Method, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Response {
-    node.client()
-        .request(method, path, headers, Bytes::copy_from_slice(body), Duration::from_secs(10))
-        .await
-        .unwrap_or_else(|error| panic!("{path}: {error}"))
-}
 
 /// Sends a transaction whose keys and values are text.
 async fn txn(node: &Node, body: &str) -> Response {
@@ -159,17 +145,11 @@ async fn grpc_and_rest_return_the_same_results() {
     let node = &testbed.cluster.nodes[0];
     let mut client = KvClient::connect(format!("http://{}", node.grpc())).await.unwrap();
     let key = Bytes::from_static(b"g");
-    let put = client
-        .put(PutRequest { key: key.clone(), value: Bytes::from_static(b"v"), if_absent: true, ..PutRequest::default() })
-        .await
-        .unwrap()
-        .into_inner();
+    let create = PutRequest { key: key.clone(), value: "v".into(), if_absent: true, ..PutRequest::default() };
+    let put = client.put(create.clone()).await.unwrap().into_inner();
     let over_rest = call(node, Method::GET, "/v1/kv/g", &[], b"").await;
     assert_eq!(over_rest.headers["mareedb-revision"].to_str().unwrap(), put.revision.to_string());
-    let again = client
-        .put(PutRequest { key: key.clone(), value: Bytes::from_static(b"v"), if_absent: true, ..PutRequest::default() })
-        .await
-        .unwrap_err();
+    let again = client.put(create).await.unwrap_err();
     assert_eq!(again.code(), tonic::Code::FailedPrecondition, "{again:?}");
     let item = client
         .get(GetRequest { key: key.clone(), ..GetRequest::default() })

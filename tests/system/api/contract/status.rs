@@ -106,7 +106,7 @@ async fn health(node: &Node) -> [ServingStatus; 2] {
 async fn grpc_health_shows_whether_a_node_can_serve() {
     let mut testbed = test_cluster(3, "");
     testbed.cluster.nodes[0].start().unwrap();
-    testbed.cluster.await_status(TIMEOUT, |status| status["verdict"] == "forming").await.unwrap();
+    await_status(&testbed, |status| status["verdict"] == "forming").await;
     let without_quorum = health(&testbed.cluster.nodes[0]).await;
     assert_eq!(without_quorum, [ServingStatus::NotServing; 2]);
     let testbed = crate::support::healthy(testbed).await;

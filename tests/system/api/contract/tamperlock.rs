@@ -14,7 +14,6 @@ use mareedb_trust::leaf::{LEAF_BYTES, Leaf, Write};
 use mareedb_trust::merkle::{root_of, verify_consistency, verify_inclusion};
 use mareedb_trust::note::Note;
 use serde::de::DeserializeOwned;
-use std::time::Instant;
 use tonic::transport::Channel;
 
 /// A client for a node's `/v1/tamperlock` routes that validates responses against the OpenAPI description.
@@ -65,29 +64,17 @@ impl<'a> Api<'a> {
     }
 
     async fn await_status(&self, accept: impl Fn(&v1::TrustStatus) -> bool) -> v1::TrustStatus {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let status = self.get("").await;
-            if accept(&status) {
-                return status;
-            }
-            assert!(Instant::now() < deadline, "{status:?}\n{}", self.node.log_tail());
-            // Poll as an operator would, because the node sends no event to wait for.
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        poll_until(async || match self.get("").await {
+            status if accept(&status) => Ok(status),
+            status => Err(format!("{status:?}\n{}", self.node.log_tail())),
+        })
+        .await
     }
 }
 
 async fn grpc(node: &Node) -> TrustClient<Channel> {
     let client = TrustClient::connect(format!("http://{}", node.grpc()));
     client.await.expect("failed to connect")
-}
-
-/// Writes a key and returns the revision.
-async fn put(node: &Node, key: &str, value: &[u8]) -> u64 {
-    let put = node.client().put(key, value).await.unwrap();
-    assert_eq!(put.status, 200, "{put:?}");
-    put.json()["revision"].as_str().unwrap().parse().unwrap()
 }
 
 /// Verifies that a majority has signed the note, and returns its checkpoint.
@@ -114,7 +101,7 @@ async fn write_acknowledged_by_one_node_is_proved_by_the_others() {
     let keys = Keys::parse(&before.keys, 3).unwrap();
     let before = verified(&before.checkpoint, &keys);
 
-    let revision = put(first, "order", b"one bell").await;
+    let revision = put_ok(first, "order", b"one bell").await;
     let plain = api.get_raw("/1/checkpoint").await;
     assert_eq!(plain.headers["content-type"], "text/plain; charset=utf-8");
     let after = verified(std::str::from_utf8(&plain.body).unwrap(), &keys);
@@ -164,7 +151,7 @@ async fn checkpoint_root_can_be_recomputed_from_tiles() {
     let node = &testbed.cluster.nodes[0];
     let api = Api::connect(node).await;
     for _ in 0..15 {
-        futures::future::join_all((0..20).map(|_| put(node, "k", b"v"))).await;
+        futures::future::join_all((0..20).map(|_| put_ok(node, "k", b"v"))).await;
     }
     let accept = [("accept", "application/json")];
     let signed = call(node, Method::GET, "/v1/tamperlock/1/checkpoint", &accept, b"").await;
@@ -196,7 +183,7 @@ async fn seal_and_rebuild_can_be_requested_through_a_follower() {
     let testbed = healthy_three().await;
     let leader = testbed.cluster.leader().await.expect("the cluster should have a leader");
     let [contacted, rebuilt] = [1, 2].map(|next| &testbed.cluster.nodes[(leader + next) % 3]);
-    put(contacted, "order", b"one bell").await;
+    put_ok(contacted, "order", b"one bell").await;
     let api = Api::connect(contacted).await;
     let started: v1::SealResponse = api.document(Method::POST, "/seal").await;
     assert_eq!(started.seals.len(), 2);
@@ -223,8 +210,7 @@ async fn seal_and_rebuild_can_be_requested_through_a_follower() {
         let mut notices = status["notices"].as_array().into_iter().flatten();
         status["verdict"] == "healthy" && notices.any(|notice| notice["code"] == "COPY_REBUILT")
     };
-    let output = testbed.cluster.await_status(TIMEOUT, is_reported).await;
-    output.unwrap_or_else(|reason| panic!("{reason}"));
+    await_status(&testbed, is_reported).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -285,6 +271,6 @@ async fn bad_input_is_rejected_without_crashing_a_daemon() {
         let code = ApiError::from_status(&status).map(|error| error.code);
         assert_eq!(code, Some(ErrorCode::BadRequest), "{status}");
     }
-    put(node, "after", b"v").await;
+    put_ok(node, "after", b"v").await;
     assert_eq!(pids(), before, "{}", node.log_tail());
 }

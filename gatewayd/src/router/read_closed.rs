@@ -26,7 +26,9 @@ impl Router {
         if let Some(max_age) = freshness.max_age()
             && self.last_closed(read.group).is_some_and(|closed| closed.revision >= revision)
         {
-            if let Some(response) = self.read_if_fresh(trace, &read, max_age, read_timeout(&read.query)).await {
+            if (!self.read_indexes.has_failed() || self.is_down(read.group))
+                && let Some(response) = self.read_if_fresh(trace, &read, max_age, read_timeout(&read.query)).await
+            {
                 return Ok(Ok(Ok(response)));
             }
         } else if freshness != Freshness::Linearizable || revision > self.highest_ticket() {

@@ -46,7 +46,11 @@ impl Router {
             false => self.read_partition(Kind::Other, start, &query, freshness, deadline).await,
         };
         let found = match found {
-            Err(error) if is_outdated(&error) => Box::pin(self.scan(&query, freshness, deadline)).await,
+            Err(error) if is_outdated(&error) => {
+                let page = Box::pin(self.scan(&query, freshness, deadline)).await;
+                // A page at a given revision is as old as that revision, however fresh the replicas are.
+                page.map(|page| RangePage { age: page.age.filter(|_| query.revision().is_none()), ..page })
+            }
             found => found.map(|response| {
                 let age = self.age_of_read(freshness, start, &response);
                 RangePage { response, is_mixed: false, age }

@@ -11,7 +11,7 @@ use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::{GroupId, META_GROUP, Revision, era};
 use mareedb_ipc::world::uptime_us;
 use parking_lot::Mutex;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -30,8 +30,8 @@ pub(super) struct Tickets {
     requested_us: AtomicU64,
     /// The highest closed revision of each partition.
     closed: Mutex<HashMap<GroupId, KnownClosed>>,
-    /// The partitions that are known to have reached the format level of tickets.
-    raised: Mutex<HashSet<GroupId>>,
+    /// The partitions that are known to have reached the format level of tickets, and the time at which that was seen.
+    raised: Mutex<HashMap<GroupId, u64>>,
 }
 
 /// States that a replica which has applied `index` has all of its partition's writes up to `revision` (PART-10).
@@ -99,11 +99,11 @@ impl Router {
     ) -> Result<Revision, ApiError> {
         let observe = |partition: PartitionRef| async move {
             for fresh in [ReadConsistency::Local, ReadConsistency::Linearizable] {
-                if self.tickets.raised.lock().contains(&partition.group) {
+                if self.tickets.raised.lock().contains_key(&partition.group) {
                     break;
                 }
                 if self.status_of(&partition, fresh, deadline).await?.level >= TICKET_LEVEL {
-                    self.tickets.raised.lock().insert(partition.group);
+                    self.tickets.raised.lock().entry(partition.group).or_insert_with(uptime_us);
                 }
             }
             Ok(())
@@ -189,9 +189,14 @@ impl Router {
     /// Returns a revision that covers all writes acknowledged more than `max_age` ago, and the time up to which it
     /// covers them. It is closed in each partition of these ranges in which this node has closed any such revision.
     pub(super) fn recently_closed(&self, ranges: &[(Bytes, Bytes)], max_age: Duration) -> Option<(Revision, u64)> {
-        let known = self.partitions_of(ranges).into_iter().filter_map(|partition| self.known_closed(partition.group));
-        let is_recent =
-            |it: &KnownClosed| it.requested_us > 0 && self.age_since(it.requested_us).is_some_and(|age| age <= max_age);
+        let groups: Vec<_> = self.partitions_of(ranges).iter().map(|partition| partition.group).collect();
+        // LIN-4: an earlier ticket may be below a revision that a partition took from its clock.
+        let raised = |group| self.tickets.raised.lock().get(group).copied();
+        let raised_us = groups.iter().try_fold(1, |latest, group| Some(raised(group)?.max(latest)))?;
+        let known = groups.iter().filter_map(|group| self.known_closed(*group));
+        let is_recent = |it: &KnownClosed| {
+            it.requested_us >= raised_us && self.age_since(it.requested_us).is_some_and(|age| age <= max_age)
+        };
         known.filter(is_recent).map(|it| (it.closed.revision, it.requested_us)).min()
     }
 
@@ -285,6 +290,12 @@ mod tests {
         let (first, received_us) = node.serve_queries(close_twice, |_, query| panic!("{query:?}")).await;
         let known = router.known_closed(GroupId(2)).unwrap();
         assert!(known.requested_us <= received_us);
+        let set_raised = |group, at_us| router.tickets.raised.lock().insert(GroupId(group), at_us);
+        set_raised(2, 1);
+        assert_eq!(router.recently_closed(&all, hour), None, "partition 1 may still use its clock");
+        set_raised(1, uptime_us() + 1);
+        assert_eq!(router.recently_closed(&all, hour), None, "partition 1 may have used it after the tickets");
+        set_raised(1, 1);
         // On a busy machine, the node may consider itself paused.
         let found = router.recently_closed(&all, hour);
         assert!(found == Some((first, known.requested_us)) || router.age_since(known.requested_us).is_none());

@@ -156,7 +156,7 @@ fn hash(key: &[u8], value: &[u8]) -> u128 {
 }
 
 fn digest_of(pairs: &Pairs) -> u128 {
-    let counted = pairs.iter().filter(|(key, _)| key.first().is_some_and(|first| b"diklorvx".contains(first)));
+    let counted = pairs.iter().filter(|(key, _)| key.first().is_some_and(|first| b"dijklorvwx".contains(first)));
     counted.fold(0, |sum, (key, value)| sum.wrapping_add(hash(key, value)))
 }
 

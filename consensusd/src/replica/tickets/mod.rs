@@ -131,7 +131,7 @@ async fn request_once(meta: &Replica, above: Revision) -> Option<Revision> {
         if leader == meta.id() {
             return meta.issue_ticket(above, None).await.ok();
         }
-        let term = if meta.is_majority_with(leader) { Some(voted_term(meta).await?) } else { None };
+        let term = if meta.is_majority_with(leader) { voted_term(meta).await } else { None };
         let addr = meta.rpc().addresses().resolve(meta.raft().members().location(leader)?);
         let route = Route { from: meta.id(), to: leader, ..meta.route() };
         match meta.rpc().call(PeerChannel::Peer, &addr, route, Request::Ticket { above, term }).await {

@@ -257,6 +257,7 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
                 batch.state.partition.since = context.revision;
             }
             expiry_targets::on_raise(batch, level)?;
+            shared_leases::on_raise(&mut batch.state, level);
             // From now on the state record uses the new format. The level never decreases.
             batch.state.level = batch.state.level.max(level);
             if level >= CHAIN_LEVEL && batch.state.chain.is_none() {

@@ -122,10 +122,23 @@ fn narrow(
 /// Records a recovery, which outdates all live leases ([`LeaseMarks::recovery_of`]).
 pub(super) fn on_recovery(state: &mut StateRecord) {
     if state.level >= TICKET_LEVEL {
-        let marks = &mut state.partition.lease_marks;
-        marks.recoveries.push(state.clock);
-        marks.resumed_at = None;
+        outdate_leases(state);
     }
+}
+
+/// LEASE-10: outdates the leases that were adopted below format level 5. That level cannot record a recovery, in which
+/// the partition may have lost an earlier raise, and a `Release` after it.
+pub(super) fn on_raise(state: &mut StateRecord, level: u32) {
+    let has_adopted = state.etcd.is_none() && !state.partition.owns_leases() && state.extension.leases > 0;
+    if has_adopted && state.level < TICKET_LEVEL && level >= TICKET_LEVEL {
+        outdate_leases(state);
+    }
+}
+
+fn outdate_leases(state: &mut StateRecord) {
+    let marks = &mut state.partition.lease_marks;
+    marks.recoveries.push(state.clock);
+    marks.resumed_at = None;
 }
 
 /// LEASE-8: returns whether a recovery may have lost a `Close` that followed a `Share`. The lost revisions are

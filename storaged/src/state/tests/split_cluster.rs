@@ -472,6 +472,23 @@ fn lease_10_a_recovered_adopter_must_adopt_its_leases_again() {
 }
 
 #[test]
+fn lease_10_holds_for_an_adopter_that_was_recovered_below_format_level_5() {
+    let mut node = Node::at_level(4);
+    let lease = node.grant();
+    node.split();
+    node.write(CHILD, Op::AdoptLease { lease }).unwrap();
+    node.apply(CHILD, None, &RECOVERY);
+    for group in [PARENT, CHILD] {
+        node.apply(group, None, &Command::Raise { level: LEVEL });
+    }
+    // The split has moved the clocks ahead.
+    node.last_ticket = Revision::from_unix_ms(2_000);
+    assert!(!node.attach("x", lease, None), "the lost replicas may have released the lease");
+    node.adopt_again(CHILD, lease);
+    assert!(node.attach("x", lease, None));
+}
+
+#[test]
 fn a_recovery_rewrites_no_lease() {
     let mut node = Node::at_level(LEVEL);
     node.split();

@@ -1,5 +1,6 @@
 //! Creates and drops replicas. Each replica has a manifest entry and a tree directory.
 
+use super::snapshot::rebuild::preserve_suspect;
 use super::{Store, tree_dir};
 use crate::state::error::StoreError;
 use crate::state::manifest::ListedReplica;
@@ -82,7 +83,8 @@ impl Store {
         Ok(())
     }
 
-    /// Removes the files of the replicas that were dropped, once no manifest lists them.
+    /// Removes the files of the replicas that were dropped, once no manifest lists them. Those of a quarantined
+    /// replica are preserved as evidence.
     pub(super) fn remove_dropped(&self) -> Result<(), StoreError> {
         if self.0.dropped.lock().is_empty() {
             return Ok(());
@@ -98,12 +100,15 @@ impl Store {
         let dropped = std::mem::take(&mut *self.0.dropped.lock());
         drop(manifest);
         for Dropped { replica, .. } in dropped {
-            replica.abandon();
+            let is_kept = replica.integrity.is_quarantined() && preserve_suspect(self.dir(), replica.tree_number);
             let listed = tree_dir(self.dir(), replica.tree_number);
             if replica.tree().dir() != listed {
+                replica.abandon();
                 // The tree was unreadable and replaced by a placeholder. If the removal fails, the next start cleans
                 // up.
                 let _ = std::fs::remove_dir_all(listed);
+            } else if !is_kept {
+                replica.abandon();
             }
         }
         Ok(())

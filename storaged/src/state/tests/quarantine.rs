@@ -73,6 +73,21 @@ fn rebuild(from: &Store, to: &Store) -> Result<(), StoreError> {
     to.finish_rebuild(GROUP, install, &meta, NodeId(2))
 }
 
+#[test]
+fn the_files_of_a_quarantined_replica_are_preserved_when_it_is_dropped() {
+    let dir = TempDir::new().unwrap();
+    let store = store_with_peers(dir.path());
+    let file = tree_files(dir.path()).pop().unwrap();
+    edit(&dir.path().join(&file));
+    store.scrub().unwrap();
+    assert!(damage(&store).is_some());
+    store.drop_replica(GROUP, ReplicaId(1)).unwrap();
+    store.maintain().unwrap();
+    drop(store);
+    Store::open(options(dir.path())).unwrap();
+    assert!(dir.path().join("suspect-0").join(file.strip_prefix("tree-0").unwrap()).is_file());
+}
+
 /// TL-4
 #[test]
 fn edit_of_any_file_in_an_open_or_closed_store_is_detected_and_repaired() {

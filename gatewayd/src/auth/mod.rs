@@ -50,8 +50,13 @@ struct PolicyState {
 }
 
 impl PolicyState {
-    fn is_confirmed(&self) -> bool {
-        self.confirmed_at.is_some_and(|at| !self.may_change_elsewhere || at.elapsed() < CONFIRMATION_TTL)
+    fn is_known(&self, consistency: ReadConsistency) -> bool {
+        let ttl = match consistency {
+            ReadConsistency::Local => return self.policy.is_some(),
+            ReadConsistency::Bounded(max_age) => CONFIRMATION_TTL.saturating_add(max_age),
+            ReadConsistency::Linearizable => CONFIRMATION_TTL,
+        };
+        self.confirmed_at.is_some_and(|at| !self.may_change_elsewhere || at.elapsed() < ttl)
     }
 }
 
@@ -59,7 +64,10 @@ impl PolicyState {
 #[derive(Default)]
 pub struct Access {
     state: watch::Sender<PolicyState>,
+    /// Increased under the write lock of `state`, so that whoever has seen a policy also sees its version.
     version: AtomicU64,
+    /// Held from comparing an offered policy with the current one until it is installed.
+    pub(crate) installing: parking_lot::Mutex<()>,
     /// Signalled after `version` has increased.
     changed: watch::Sender<()>,
     pub(crate) marker: OnceLock<Marker>,
@@ -77,26 +85,19 @@ impl Access {
     /// or was isolated.
     pub(crate) fn policy(&self, consistency: ReadConsistency) -> Option<Arc<Policy>> {
         let state = self.state.borrow();
-        match consistency {
-            ReadConsistency::Local => state.policy.clone(),
-            ReadConsistency::Linearizable => {
-                state.is_confirmed().then(|| state.policy.clone().unwrap_or_else(Policy::none))
-            }
-        }
+        state.is_known(consistency).then(|| state.policy.clone().unwrap_or_else(Policy::none))
     }
 
     /// Returns a counter that increases with each new policy. A permission check is valid only while it is unchanged.
+    /// Read it before the policy.
     pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
     /// Waits until [`Access::policy`] returns a policy.
     pub(crate) async fn wait_for_policy(&self, consistency: ReadConsistency) {
-        let is_known = |state: &PolicyState| {
-            if consistency == ReadConsistency::Local { state.policy.is_some() } else { state.is_confirmed() }
-        };
         // This cannot fail, because `self` owns the sender.
-        let _ = self.state.subscribe().wait_for(is_known).await;
+        let _ = self.state.subscribe().wait_for(|state| state.is_known(consistency)).await;
     }
 
     /// Records that the policy was still current at the given time.
@@ -122,8 +123,12 @@ impl Access {
     /// Replaces the policy, and notifies the subscribers.
     pub(crate) fn set_policy(&self, policy: Policy) {
         self.passwords.retain(|user| policy.user(user).is_some());
-        self.state.send_modify(|state| state.policy = Some(Arc::new(policy)));
-        self.version.fetch_add(1, Ordering::Release);
+        // The previous policy may be large, so it is dropped outside the lock that every request needs.
+        let mut policy = Some(Arc::new(policy));
+        self.state.send_modify(|state| {
+            std::mem::swap(&mut state.policy, &mut policy);
+            self.version.fetch_add(1, Ordering::Release);
+        });
         // ACCESS-1: each watch checks its permission again.
         self.changed.send_replace(());
     }
@@ -179,6 +184,8 @@ pub(crate) fn unauthenticated(reason: impl Into<String>) -> ApiError {
 pub(crate) enum ReadConsistency {
     /// The read reflects every write that was acknowledged before the request.
     Linearizable,
+    /// The read reflects every write that was acknowledged at least this long before the request.
+    Bounded(Duration),
     /// The read reflects the writes that this node has applied.
     Local,
 }

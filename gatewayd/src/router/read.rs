@@ -106,7 +106,8 @@ impl Router {
         freshness: Freshness,
         deadline: Instant,
     ) -> Result<ReadResponse, ApiError> {
-        let (query, permit) = self.authorize(caller, operation(&query), query, freshness.of_policy(), deadline).await?;
+        let authorized = self.authorize(caller, operation(&query), query, freshness.of_policy(), deadline).await;
+        let (query, permit) = authorized.map_err(|error| freshness.final_error(error))?;
         let found = self.read_partition(kind, key, &query, freshness, deadline).await;
         permit.finish_read(&query, found, |found| found.revision.0, deadline).await
     }

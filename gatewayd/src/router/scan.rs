@@ -38,12 +38,17 @@ impl Router {
         freshness: Freshness,
         deadline: Instant,
     ) -> Result<RangePage, ApiError> {
-        let (query, permit) = self.authorize(caller, "range", query, freshness.of_policy(), deadline).await?;
+        let authorized = self.authorize(caller, "range", query, freshness.of_policy(), deadline).await;
+        let (query, permit) = authorized.map_err(|error| freshness.final_error(error))?;
         // PART-6: even within one partition, the revision must cover the writes to all others.
-        let needs_ticket = freshness == Freshness::Linearizable && query.revision().is_none() && self.uses_tickets();
-        let found = match needs_ticket {
+        let needs_ticket = || freshness == Freshness::Linearizable && query.revision().is_none() && self.uses_tickets();
+        let found = match needs_ticket() {
             true => Err(outdated()),
-            false => self.read_partition(Kind::Other, start, &query, freshness, deadline).await,
+            false => match self.read_partition(Kind::Other, start, &query, freshness, deadline).await {
+                // The read may have been routed by a later view, which shows the first split.
+                Ok(_) if needs_ticket() => Err(outdated()),
+                found => found,
+            },
         };
         let found = match found {
             Err(error) if is_outdated(&error) => {

@@ -25,7 +25,11 @@ pub enum Freshness {
 impl Freshness {
     /// Returns how current the permissions must be that authorize the read.
     pub(super) fn of_policy(self) -> ReadConsistency {
-        if self == Freshness::Stale { ReadConsistency::Local } else { ReadConsistency::Linearizable }
+        match self {
+            Freshness::Linearizable => ReadConsistency::Linearizable,
+            Freshness::AtMost(max_age) => ReadConsistency::Bounded(max_age),
+            Freshness::Stale => ReadConsistency::Local,
+        }
     }
 
     pub(super) fn max_age(self) -> Option<Duration> {

@@ -177,3 +177,26 @@ async fn access_7_node_with_auth_hides_its_status_until_it_has_loaded_its_users(
     node.await_restart("gatewayd", pid, TIMEOUT).await.unwrap();
     assert_ne!(poll_until(async || status(node).await).await, 200);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn access_2_a_bounded_staleness_read_accepts_permissions_within_its_bound() {
+    let (mut testbed, superuser) = cluster_with_auth(3, "").await;
+    superuser.put("k", "v").await.unwrap();
+    let read = async |node: &Node, max_staleness_ms: u64| {
+        let path = format!("/v1/kv/k?max_staleness_ms={max_staleness_ms}&timeout_ms=300");
+        node.client().get(&path).await.unwrap()
+    };
+    assert_eq!(read(&testbed.cluster.nodes[0], 3_600_000).await.body, b"v".as_slice());
+    // The node must have applied the read index that it has just obtained.
+    let revision = superuser.put("later", "v").await.unwrap().revision;
+    let path = format!("/v1/kv/later?consistency=stale&revision={revision}");
+    assert_eq!(testbed.cluster.nodes[0].client().get(&path).await.unwrap().status, 200);
+    testbed.cluster.nodes[1..].iter_mut().for_each(|node| node.kill9().unwrap());
+    let survivor = &testbed.cluster.nodes[0];
+    // The passage of time is the event: permissions without a bound expire after three seconds.
+    tokio::time::sleep(Duration::from_millis(3_200)).await;
+    assert_eq!(read(survivor, 3_600_000).await.body, b"v".as_slice());
+    let rejected = read(survivor, 1).await.json();
+    assert_eq!(rejected["code"], "NOT_READY", "{rejected}");
+    assert!(rejected["message"].as_str().unwrap().contains("max_staleness_ms"), "{rejected}");
+}

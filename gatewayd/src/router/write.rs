@@ -33,6 +33,8 @@ struct Write<'a> {
     caller: &'a Caller,
     /// The authorized user's name, or empty if there is no user.
     by: &'a str,
+    /// The version of the policy, read before the write was authorized.
+    policy_version: u64,
     /// The operation name used in metrics.
     operation: &'static str,
     txn: &'a Authorized<Txn>,
@@ -57,6 +59,7 @@ impl Router {
         signature: Option<Box<ClientSignature>>,
         deadline: Instant,
     ) -> Result<TxnResult, ApiError> {
+        let policy_version = self.access.version();
         let (txn, permit) = self.authorize(caller, operation, txn, ReadConsistency::Linearizable, deadline).await?;
         // Boxed, because most writes have no lease.
         if txn.needs_watch_level()
@@ -66,8 +69,16 @@ impl Router {
             permit.finish_write(Err(&error));
             return Err(error);
         }
-        let write =
-            Write { caller, by: &permit.grant.user, operation, txn: &txn, idempotency, signature, partition: None };
+        let write = Write {
+            caller,
+            by: &permit.grant.user,
+            policy_version,
+            operation,
+            txn: &txn,
+            idempotency,
+            signature,
+            partition: None,
+        };
         let mut may_adopt = true;
         let result = loop {
             match self.write_by(&write, deadline).await {
@@ -117,6 +128,7 @@ impl Router {
         let write = Write {
             caller: Caller::internal(),
             by,
+            policy_version: self.access.version(),
             operation,
             txn: &Authorized::internal(op.into()),
             idempotency: None,
@@ -161,7 +173,7 @@ impl Router {
 
     async fn write_by(&self, write: &Write<'_>, deadline: Instant) -> Result<TxnResult, ApiError> {
         let Write { by, operation, txn, .. } = *write;
-        let (connected_at, policy_version) = (self.pauses.connection(), self.access.version());
+        let connected_at = self.pauses.connection();
         let needs_level = txn.needs_watch_level() || !by.is_empty();
         if needs_level {
             // MEM-6: a node that does not know the operation would crash on it.
@@ -185,8 +197,7 @@ impl Router {
                 allowed.map_err(AttemptError::Final)?;
                 if state.request().is_none() {
                     let PartitionRef { group, range } = self.route(write, &key, rejected_by)?;
-                    self.open_session(group, connected_at).await?;
-                    let request = self.sessions.start_request(group);
+                    let request = self.start_request(group, connected_at).await?;
                     let command = encode_command(&self.command(write, request.origin, range.epoch));
                     self.check_command(&command)?;
                     trace.set_route(group, Some(request.origin.into()));
@@ -234,13 +245,13 @@ impl Router {
             trace.on_wait();
             self.wait_to_retry(RETRY_DELAY, deadline).await;
             // Boxed, because most writes need no retry.
-            allowed = Box::pin(self.allow_retry(write, policy_version, deadline)).await;
+            allowed = Box::pin(self.allow_retry(write, deadline)).await;
         }
     }
 
     /// ACCESS-2: the caller's permissions may have been revoked while the write waited.
-    async fn allow_retry(&self, write: &Write<'_>, policy_version: u64, deadline: Instant) -> Result<(), ApiError> {
-        let Write { caller, operation, txn, .. } = *write;
+    async fn allow_retry(&self, write: &Write<'_>, deadline: Instant) -> Result<(), ApiError> {
+        let Write { caller, policy_version, operation, txn, .. } = *write;
         self.allow(caller, operation, Requirement::Txn(txn), ReadConsistency::Linearizable, deadline).await?;
         match self.access.version() == policy_version {
             true => Ok(()),
@@ -258,15 +269,22 @@ impl Router {
         }
     }
 
-    async fn open_session(&self, group: GroupId, connected_at: ConnectedAt) -> Result<(), AttemptError> {
+    /// Numbers a request in the group's session, which it opens if necessary.
+    async fn start_request(&self, group: GroupId, connected_at: ConnectedAt) -> Result<Request, AttemptError> {
         if self.is_bft() {
             let me = self.view().and_then(|view| view.me.id);
             self.sessions.set_owner(me.ok_or_else(|| self.no_group())?);
         }
-        self.sessions.renew_after(self.pauses.last_end_us());
-        if self.sessions.session_to_open(group).is_none() {
-            return Ok(());
+        loop {
+            self.sessions.renew_after(self.pauses.last_end_us());
+            if let Some(request) = self.sessions.start_request_if_open(group) {
+                return Ok(request);
+            }
+            self.open_session(group, connected_at).await?;
         }
+    }
+
+    async fn open_session(&self, group: GroupId, connected_at: ConnectedAt) -> Result<(), AttemptError> {
         let opening = self.session_openings.lock().entry(group).or_default().clone();
         let _guard = opening.lock().await;
         let Some(session) = self.sessions.session_to_open(group) else {

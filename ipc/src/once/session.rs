@@ -18,7 +18,7 @@ const OPEN_NUMBERS_MAX: u64 = 16 << 10;
 /// The sessions of this gateway process, one per group.
 pub struct Sessions {
     groups: Mutex<BTreeMap<GroupId, Session>>,
-    /// The end of the last pause before these sessions were created.
+    /// The end of the last pause before these sessions were created. It is written only while `groups` is locked.
     last_pause: AtomicU64,
     /// In BFT mode, this node's id, which prefixes the session ids (BFT-10).
     owner: OnceLock<NodeId>,
@@ -41,6 +41,14 @@ impl Session {
             open_numbers: BTreeSet::new(),
         }
     }
+
+    /// Takes the next sequence number. All requests below the lowest open number are complete.
+    fn next_origin(&mut self) -> SessionRef {
+        self.last += 1;
+        self.open_numbers.insert(self.last);
+        let low_water = *self.open_numbers.first().expect("just inserted");
+        SessionRef { session: self.id, sequence: self.last, low_water }
+    }
 }
 
 impl Sessions {
@@ -57,19 +65,31 @@ impl Sessions {
     /// Replaces all sessions after a pause, which is identified by its end time. A machine restored from a memory
     /// snapshot would otherwise reuse sequence numbers and receive the outcomes of earlier requests (ONCE-1).
     pub fn renew_after(&self, last_pause: u64) {
-        if self.last_pause.swap(last_pause, Ordering::Relaxed) != last_pause {
-            self.groups.lock().clear();
+        // A thread that has read the end of an earlier pause must not replace the sessions again.
+        let is_new = || last_pause > self.last_pause.load(Ordering::Acquire);
+        if is_new() {
+            let mut groups = self.groups.lock();
+            if is_new() {
+                groups.clear();
+                self.last_pause.store(last_pause, Ordering::Release);
+            }
         }
     }
 
-    /// Returns the id of a group's session if it still has to be opened.
-    pub fn session_to_open(&self, group: GroupId) -> Option<RandomId> {
-        let mut groups = self.groups.lock();
+    /// Returns a group's session, after replacing it if its open requests span too many numbers.
+    fn current<'a>(&self, groups: &'a mut BTreeMap<GroupId, Session>, group: GroupId) -> &'a mut Session {
         let session = groups.entry(group).or_insert_with(|| Session::new(self.owner.get()));
         let oldest = session.open_numbers.first().copied();
         if oldest.is_some_and(|oldest| session.last - oldest >= OPEN_NUMBERS_MAX) {
             *session = Session::new(self.owner.get());
         }
+        session
+    }
+
+    /// Returns the id of a group's session if it still has to be opened.
+    pub fn session_to_open(&self, group: GroupId) -> Option<RandomId> {
+        let mut groups = self.groups.lock();
+        let session = self.current(&mut groups, group);
         (!session.is_open).then_some(session.id)
     }
 
@@ -91,15 +111,20 @@ impl Sessions {
         }
     }
 
-    /// Starts a request with the next sequence number. All requests below the lowest open number are complete.
+    /// Starts a request, unless the group's session still has to be opened. The check and the numbering are one step,
+    /// because another thread may replace the session at any time.
+    pub fn start_request_if_open(self: &Arc<Self>, group: GroupId) -> Option<Request> {
+        let mut groups = self.groups.lock();
+        let session = self.current(&mut groups, group);
+        session.is_open.then(|| Request { sessions: self.clone(), group, origin: session.next_origin() })
+    }
+
+    /// Starts a request even if the session is not open. Threads that share the sessions must use
+    /// [`Sessions::start_request_if_open`].
     pub fn start_request(self: &Arc<Self>, group: GroupId) -> Request {
         let mut groups = self.groups.lock();
         let session = groups.entry(group).or_insert_with(|| Session::new(self.owner.get()));
-        session.last += 1;
-        let sequence = session.last;
-        session.open_numbers.insert(sequence);
-        let low_water = *session.open_numbers.first().expect("just inserted");
-        Request { sessions: self.clone(), group, origin: SessionRef { session: session.id, sequence, low_water } }
+        Request { sessions: self.clone(), group, origin: session.next_origin() }
     }
 }
 
@@ -175,6 +200,34 @@ mod tests {
         assert_eq!((next.sequence, next.low_water), (1, 1));
         sessions.renew_after(7);
         assert_eq!(sessions.session_to_open(FIRST_DATA_GROUP), Some(next.session));
+        sessions.renew_after(0);
+        assert_eq!(sessions.session_to_open(FIRST_DATA_GROUP), Some(next.session), "an earlier pause is ignored");
+    }
+
+    #[test]
+    fn once_1_no_thread_learns_of_a_pause_before_the_sessions_are_replaced() {
+        let sessions = Sessions::new();
+        let before = sessions.session_to_open(FIRST_DATA_GROUP);
+        std::thread::scope(|scope| {
+            let groups = sessions.groups.lock();
+            let threads = [(); 2].map(|()| scope.spawn(|| sessions.renew_after(7)));
+            std::thread::sleep(std::time::Duration::from_millis(50));
+            assert!(!threads.iter().any(|thread| thread.is_finished()), "a thread may use the old session");
+            drop(groups);
+        });
+        assert_ne!(sessions.session_to_open(FIRST_DATA_GROUP), before);
+    }
+
+    #[test]
+    fn a_request_does_not_start_in_a_session_that_has_replaced_the_open_one() {
+        let sessions = Sessions::new();
+        let start = || sessions.start_request_if_open(FIRST_DATA_GROUP).map(|it| it.origin.session);
+        let id = sessions.session_to_open(FIRST_DATA_GROUP).unwrap();
+        assert_eq!(start(), None);
+        sessions.on_opened(FIRST_DATA_GROUP, id);
+        assert_eq!(start(), Some(id));
+        sessions.on_unknown(FIRST_DATA_GROUP, id);
+        assert_eq!(start(), None);
     }
 
     #[test]

@@ -5,6 +5,7 @@ use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::stable::command::WATCH_LEVEL;
 use mareedb_ipc::wire::stable::hello::is_at_least_release;
 use mareedb_ipc::wire::view::ClusterView;
+use std::sync::Arc;
 use tokio::time::Instant;
 
 impl Router {
@@ -16,10 +17,15 @@ impl Router {
 
     /// Waits until the cluster has reached the given format level.
     pub(crate) async fn await_level(&self, level: u32, deadline: Instant) -> Result<(), ApiError> {
+        self.view_at_level(level, deadline).await.map(drop)
+    }
+
+    /// Waits for a view that shows the given format level. A later view may lack it, if consensusd has restarted.
+    pub(crate) async fn view_at_level(&self, level: u32, deadline: Instant) -> Result<Arc<ClusterView>, ApiError> {
         loop {
             let is_late = Instant::now() >= deadline;
-            match self.view() {
-                Some(view) if view.level >= level => return Ok(()),
+            let seen = match self.view() {
+                Some(view) if view.level >= level => return Ok(view),
                 // MEM-11: clients do not retry this error.
                 Some(view)
                     if !view.may_have_level(level) && (is_upgrading(&view, level) || (is_late && view.ready)) =>
@@ -28,9 +34,9 @@ impl Router {
                 }
                 Some(view) if is_late && view.ready => return Err(level_unconfirmed()),
                 _ if is_late => return Err(self.not_ready()),
-                _ => {}
-            }
-            self.wait_to_retry(BUSY_RETRY_DELAY, deadline).await;
+                seen => seen,
+            };
+            self.wait_for_view_after(seen.as_ref(), BUSY_RETRY_DELAY, deadline).await;
         }
     }
 }

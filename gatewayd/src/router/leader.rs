@@ -8,8 +8,10 @@ use crate::telemetry::metrics::Hop;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::gateway::Deadline;
 use mareedb_ipc::wire::stable::hello::is_at_least_release;
+use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -87,7 +89,8 @@ impl Router {
         Err(last_error)
     }
 
-    /// Waits for a new view or a new connection to a peer, but no longer than `delay`.
+    /// Waits for a new view or a new connection to a peer, but no longer than `delay`. A view that has arrived since
+    /// the caller's last attempt does not end the wait, so a long one for a view needs [`Router::wait_for_view_after`].
     pub(crate) async fn wait_to_retry(&self, delay: Duration, deadline: Instant) {
         let mut view = self.calls.watch_view();
         let delay = sleep(delay.min(deadline.saturating_duration_since(Instant::now())));
@@ -95,6 +98,20 @@ impl Router {
             _ = view.changed() => {}
             () = self.peers.forwarding_resumed.notified() => {}
             () = delay => {}
+        }
+    }
+
+    /// Waits until the view is no longer `seen`, but no longer than `delay`.
+    pub(crate) async fn wait_for_view_after(
+        &self,
+        seen: Option<&Arc<ClusterView>>,
+        delay: Duration,
+        deadline: Instant,
+    ) {
+        let mut views = self.calls.watch_view();
+        let is_current = self.view().as_ref().map(Arc::as_ptr) == seen.map(Arc::as_ptr);
+        if is_current {
+            let _ = timeout_at(deadline.min(Instant::now() + delay), views.changed()).await;
         }
     }
 
@@ -186,5 +203,26 @@ impl Router {
             }
             _ => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::daemons::tests::later;
+    use crate::router::tests::TestNode;
+    use std::time::Duration;
+
+    #[tokio::test]
+    async fn a_view_that_arrives_between_the_check_and_the_wait_ends_the_wait() {
+        let mut node = TestNode::new(Default::default());
+        let (router, hour) = (node.router.clone(), Duration::from_secs(3_600));
+        node.set_leaders(1, 1);
+        let seen = router.view();
+        let mut wait = Box::pin(router.wait_for_view_after(seen.as_ref(), hour, later()));
+        assert!(futures::poll!(wait.as_mut()).is_pending());
+        node.set_leaders(1, 2);
+        assert!(futures::poll!(wait.as_mut()).is_ready());
+        let mut late = Box::pin(router.wait_for_view_after(seen.as_ref(), hour, later()));
+        assert!(futures::poll!(late.as_mut()).is_ready());
     }
 }

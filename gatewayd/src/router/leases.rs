@@ -280,8 +280,8 @@ impl Router {
     pub(crate) async fn adopt_leases(&self, key: &Bytes, txn: &Txn, deadline: Instant) -> Result<bool, ApiError> {
         let mut has_adopted = false;
         for lease in leases_of(txn) {
-            self.await_metadata(deadline).await?;
-            if self.partition_of(key).is_first() {
+            let view = self.await_metadata(deadline).await?;
+            if view.partition_of(key).is_none_or(|group| PartitionRef::of(group).is_first()) {
                 break;
             }
             if self

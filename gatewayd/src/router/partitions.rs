@@ -11,7 +11,7 @@ use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::stable::command::{Command, Outcome, encode_command};
 use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse, ReplicaStatus};
 use mareedb_ipc::wire::stable::log::KeyRange;
-use mareedb_ipc::wire::view::GroupView;
+use mareedb_ipc::wire::view::{ClusterView, GroupView};
 use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId, Revision};
 use mareedb_planted::planted;
 use std::sync::atomic::Ordering;
@@ -53,6 +53,14 @@ pub(crate) fn is_outdated(error: &ApiError) -> bool {
     error.message == SPLIT_IN_PROGRESS
 }
 
+/// Implements [`Router::partitions`] for one view.
+fn partitions_in(view: Option<&ClusterView>, start: &[u8], end: &[u8]) -> Vec<PartitionRef> {
+    match view.map_or(&[][..], |view| view.partitions_of(start, end)) {
+        [] => vec![PartitionRef { group: FIRST_DATA_GROUP, range: KeyRange::full() }],
+        groups => groups.iter().map(PartitionRef::of).collect(),
+    }
+}
+
 impl Router {
     /// Whether there are several partitions.
     pub(crate) fn is_partitioned(&self) -> bool {
@@ -62,14 +70,7 @@ impl Router {
     /// Returns the partitions of `[start, end)` in key order. If none are known yet, returns the first partition as if
     /// it held all keys.
     pub(crate) fn partitions(&self, start: &[u8], end: &[u8]) -> Vec<PartitionRef> {
-        let view = self.view();
-        let partitions: Vec<PartitionRef> =
-            view.iter().flat_map(|view| view.partitions_of(start, end)).map(PartitionRef::of).collect();
-        if partitions.is_empty() {
-            vec![PartitionRef { group: FIRST_DATA_GROUP, range: KeyRange::full() }]
-        } else {
-            partitions
-        }
+        partitions_in(self.view().as_deref(), start, end)
     }
 
     /// The partition of a key.
@@ -79,8 +80,10 @@ impl Router {
 
     /// Returns the partitions that overlap `ranges`, which must be sorted.
     pub(crate) fn partitions_of(&self, ranges: &[(Bytes, Bytes)]) -> Vec<PartitionRef> {
+        // Partitions from different views could leave a gap that no epoch check reveals.
+        let view = self.view();
         let mut partitions: Vec<PartitionRef> =
-            ranges.iter().flat_map(|(start, end)| self.partitions(start, end)).collect();
+            ranges.iter().flat_map(|(start, end)| partitions_in(view.as_deref(), start, end)).collect();
         partitions.dedup_by_key(|partition| partition.group);
         partitions
     }

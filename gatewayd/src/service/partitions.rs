@@ -15,6 +15,7 @@ use mareedb_ipc::wire::stable::members::MembersAction;
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, PartitionAction};
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
 use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -55,10 +56,15 @@ fn status(view: &ClusterView, group: &GroupView) -> v1::PartitionStatus {
 }
 
 pub(crate) fn list(router: &Router) -> Result<v1::PartitionList, ApiError> {
+    list_with_view(router).map(|(list, _)| list)
+}
+
+/// Returns the list of partitions, and the view that it describes.
+pub(super) fn list_with_view(router: &Router) -> Result<(v1::PartitionList, Arc<ClusterView>), ApiError> {
     let view = router.view().filter(|view| view.has_metadata && !view.partitions().is_empty());
     let view = view.ok_or_else(|| router.not_ready())?;
     let settings = view.partition_settings;
-    Ok(v1::PartitionList {
+    let list = v1::PartitionList {
         schema_version: SCHEMA_VERSION,
         placement: if settings.spread.is_some() { "spread" } else { "everywhere" }.into(),
         replication_factor: settings.spread,
@@ -66,7 +72,8 @@ pub(crate) fn list(router: &Router) -> Result<v1::PartitionList, ApiError> {
         differing_nodes: view.other_settings.iter().map(|(node, _)| node_name(&view, *node)).collect(),
         partitions: view.partitions().iter().map(|group| status(&view, group)).collect(),
         etcd: view.group(ETCD_GROUP).map(|group| status(&view, group)),
-    })
+    };
+    Ok((list, view))
 }
 
 /// Sends an action to the coordinator and waits briefly until this node's view reflects it.
@@ -86,11 +93,11 @@ pub(super) async fn change(
     cluster.change_members(caller, MembersAction::Partition(action), deadline).await?;
     let until = deadline.min(Instant::now() + VIEW_TIMEOUT);
     loop {
-        let list = list(&cluster.router)?;
+        let (list, view) = list_with_view(&cluster.router)?;
         if list.partitions.iter().chain(&list.etcd).any(&is_visible) || Instant::now() >= until {
             return Ok(list);
         }
-        cluster.router.wait_to_retry(VIEW_TIMEOUT, until).await;
+        cluster.router.wait_for_view_after(Some(&view), VIEW_TIMEOUT, until).await;
     }
 }
 

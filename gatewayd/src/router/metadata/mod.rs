@@ -15,15 +15,15 @@ impl Router {
     /// Waits for a view with the metadata. Fails immediately if this node cannot expect it soon.
     pub(crate) async fn await_metadata(&self, deadline: Instant) -> Result<Arc<ClusterView>, ApiError> {
         loop {
-            match self.view() {
+            let seen = match self.view() {
                 Some(view) if view.has_metadata => return Ok(view),
                 Some(view) if view.forming.is_some() || view.blocked.is_some() || view.quarantine.is_some() => {
                     return Err(self.not_ready());
                 }
                 _ if Instant::now() >= deadline => return Err(metadata_unknown()),
-                _ => {}
-            }
-            self.wait_to_retry(BUSY_RETRY_DELAY, deadline).await;
+                seen => seen,
+            };
+            self.wait_for_view_after(seen.as_ref(), BUSY_RETRY_DELAY, deadline).await;
         }
     }
 
@@ -41,7 +41,7 @@ impl Router {
                 let reason = format!("this node has just started and has no message from {} yet", member.name);
                 return Err(ApiError::new(ErrorCode::NotReady, reason).with_remedy("Retry, or use another node."));
             }
-            self.wait_to_retry(BUSY_RETRY_DELAY, deadline).await;
+            self.wait_for_view_after(Some(&view), BUSY_RETRY_DELAY, deadline).await;
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::service::kv::remaining_ms;
 use crate::service::partitions::{change, list};
 use mareedb_api::v1::{BackupPartition, PartitionStatus};
 use mareedb_api::{ApiError, ErrorCode, v1};
-use mareedb_ipc::wire::stable::command::{Op, OpResult, SCALE_LEVEL};
+use mareedb_ipc::wire::stable::command::{Op, OpResult, SCALE_LEVEL, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::partition::PartitionAction;
 use mareedb_ipc::wire::stable::restore::RestoreStep;
 use tokio::time::Instant;
@@ -105,8 +105,8 @@ impl Changes<'_> {
 impl BackupService {
     /// Whether this cluster can be split during a restore. If not, all keys go into one partition.
     pub(super) async fn supports_layout(&self, deadline: Instant) -> Result<bool, ApiError> {
-        self.router.await_watch_level(deadline).await?;
-        Ok(self.router.view().is_some_and(|view| view.bft.is_none() && view.level >= SCALE_LEVEL))
+        let view = self.router.view_at_level(WATCH_LEVEL, deadline).await?;
+        Ok(view.bft.is_none() && view.level >= SCALE_LEVEL)
     }
 
     /// Splits and places the partitions of a restore that has no records yet. Returns the number of pending changes.

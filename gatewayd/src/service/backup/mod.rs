@@ -146,12 +146,14 @@ impl BackupService {
 
     async fn pin(&self, request: &v1::BeginBackupRequest, deadline: Instant) -> Result<Pins, ApiError> {
         let has_etcd = self.has_etcd(deadline).await?;
+        // The query checks this partition's epoch, which excludes a split only if the partition has all keys.
+        let (only, query) = (self.router.partition_of(b""), LocalQueryKind::BeginBackup);
         if has_etcd
+            || !only.range.end.is_empty()
             || self.router.view().is_some_and(|view| view.partitions().iter().any(|group| group.partition.is_some()))
         {
             return self.pin_parts(has_etcd, request, deadline).await;
         }
-        let (only, query) = (self.router.partition_of(b""), LocalQueryKind::BeginBackup);
         match self.router.query_partition(&only, query, ReadConsistency::Linearizable, deadline).await? {
             LocalQueryResponse::BeginBackup(native) => {
                 Ok(Pins { native, etcd: None, parts: Bytes::new(), partitions: Vec::new(), etcd_missing: false })

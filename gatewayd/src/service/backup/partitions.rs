@@ -120,8 +120,8 @@ impl BackupService {
         request: &v1::BeginBackupRequest,
         deadline: Instant,
     ) -> Result<Pins, ApiError> {
-        let (backup, list) = (RandomId::generate(), crate::service::partitions::list(&self.router)?);
-        let view = self.router.view().ok_or_else(|| self.router.not_ready())?;
+        let backup = RandomId::generate();
+        let (list, view) = crate::service::partitions::list_with_view(&self.router)?;
         // A quarantined replica leads only if no other can.
         let has_intact_leader = |it: &v1::PartitionStatus| {
             let leader = view.member_named(it.leader.as_ref()?)?;

@@ -31,9 +31,13 @@ impl EtcdService {
         if status.is_restoring { Err(restoring()) } else { Ok(()) }
     }
 
-    /// Returns the header of a maintenance call. It needs no quorum if this node has its data.
+    /// Returns the revision of a maintenance call. It needs no quorum if this node has its data.
+    async fn maintenance_revision(&self, deadline: Instant) -> Result<Revision, EtcdError> {
+        Ok(self.router.etcd_revision(deadline).await?.max(self.reported.revision()))
+    }
+
     async fn maintenance_header(&self, deadline: Instant) -> Result<Option<pb::ResponseHeader>, EtcdError> {
-        Ok(self.header(self.router.etcd_revision(deadline).await?.max(self.reported.revision())))
+        Ok(self.header(self.maintenance_revision(deadline).await?))
     }
 
     pub(crate) async fn status(
@@ -42,8 +46,9 @@ impl EtcdService {
         _: pb::StatusRequest,
         deadline: Instant,
     ) -> Result<pb::StatusResponse, EtcdError> {
-        let header = self.maintenance_header(deadline).await?;
+        let revision = self.maintenance_revision(deadline).await?;
         let view = self.router.view().ok_or(EtcdError::NoLeader)?;
+        let header = self.header_from(Some(&*view), revision);
         let group = view.group(ETCD_GROUP).ok_or(EtcdError::NoLeader)?;
         let leader = group.leader.filter(|leader| Some(*leader) != view.me.id || group.quorum_ok);
         let bytes = group.partition.as_ref().and_then(|partition| partition.bytes).unwrap_or(0).cast_signed();

@@ -79,9 +79,12 @@ impl EtcdService {
 
     /// Returns the header of a response. The revision must exist, because later reads will reflect it (ETCD-14).
     fn header(&self, revision: Revision) -> Option<pb::ResponseHeader> {
+        self.header_from(self.router.view().as_deref(), revision)
+    }
+
+    /// Like [`EtcdService::header`], for a response whose other fields come from `view`.
+    fn header_from(&self, view: Option<&ClusterView>, revision: Revision) -> Option<pb::ResponseHeader> {
         self.reported.add(revision);
-        let view = self.router.view();
-        let view = view.as_deref();
         let term = view.and_then(|view| view.group(ETCD_GROUP)).map_or(0, |group| group.term);
         Some(pb::ResponseHeader {
             cluster_id: view.map_or(0, cluster_id),

@@ -191,12 +191,12 @@ impl Router {
         deadline: Instant,
     ) -> Result<(), ApiError> {
         for (ended_at, ids) in ends {
-            let ended = || leases.iter().filter(|lease| ids.contains(&lease.id));
+            let ended: Vec<_> = leases.iter().filter(|lease| ids.contains(&lease.id)).collect();
             let ranges =
-                ended().flat_map(|it| it.adopters.iter().cloned().chain([(Bytes::new(), it.first_end.clone())]));
+                ended.iter().flat_map(|it| it.adopters.iter().cloned().chain([(Bytes::new(), it.first_end.clone())]));
             let ranges = Filter::new(ranges.collect(), None);
             let end = |partition: PartitionRef| {
-                let ids = adopted_by(&partition, ended());
+                let ids = adopted_by(&partition, ended.iter().copied());
                 async move {
                     match partition.is_first() {
                         true => Ok(Vec::new()),

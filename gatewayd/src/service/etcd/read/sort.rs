@@ -17,6 +17,8 @@ const RANK_OVERHEAD_BYTES: usize = 2 * size_of::<Rank>() + 16;
 /// Maximum number and size of the keys in one query.
 const FETCH_KEYS_MAX: usize = 1_024;
 const FETCH_KEY_BYTES_MAX: usize = 128 << 10;
+/// Maximum number of ranks that are freed on the thread that serves requests.
+const INLINE_FREE_MAX: usize = 16_384;
 
 /// The place of an item in the result.
 #[derive(Clone, PartialEq, Eq)]
@@ -68,6 +70,19 @@ pub(super) struct Sorter {
     after: Option<Rank>,
     /// The memory for `ranks`, and its size.
     pub(super) memory: Option<(Charge, usize)>,
+}
+
+impl Drop for Sorter {
+    /// An abandoned sort may hold over a million allocations. Their memory stays reserved until they are freed, which
+    /// also limits the number of these tasks.
+    fn drop(&mut self) {
+        if self.ranks.len() > INLINE_FREE_MAX
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            let owned = (std::mem::take(&mut self.ranks), self.memory.take());
+            runtime.spawn_blocking(move || drop(owned));
+        }
+    }
 }
 
 impl Sorter {
@@ -170,5 +185,33 @@ impl Sorter {
             self.after = Some(rank);
         }
         (count, bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::service::etcd::convert::PLACEHOLDER;
+    use crate::service::etcd::read::everything;
+    use mareedb_ipc::wire::stable::etcd::Span;
+    use std::sync::Arc;
+    use tokio::sync::Semaphore;
+
+    #[test]
+    fn an_abandoned_sort_is_freed_on_another_thread_and_keeps_its_memory_until_then() {
+        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+        let (_context, pool) = (runtime.enter(), Arc::new(Semaphore::new(1)));
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        runtime.spawn_blocking(move || released.recv());
+        let mut sorter = Sorter::new(&everything(Span::new(Bytes::new(), Bytes::new())), false);
+        sorter.memory = Some((pool.clone().try_acquire_owned().unwrap().into(), 1));
+        for number in 0..=INLINE_FREE_MAX {
+            let rank = sorter.rank(&Item { key: number.to_string().into(), ..PLACEHOLDER }, 0);
+            sorter.ranks.insert(rank);
+        }
+        drop(sorter);
+        assert_eq!(pool.available_permits(), 0);
+        drop(release);
+        assert!(runtime.block_on(pool.acquire()).is_ok());
     }
 }

@@ -6,6 +6,7 @@
 use super::byte_budget::{ByteBudget, OVERHEAD_BYTES, RequestCapacity};
 use super::memory::SMALL_BYTES;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
@@ -13,10 +14,39 @@ use tokio::time::{Instant, timeout_at};
 pub(crate) struct RequestQueue {
     budget: Arc<ByteBudget>,
     waiting: Arc<ByteBudget>,
-    /// The queues of small and of large requests. The first request of each holds the lock.
-    lanes: [Mutex<()>; 2],
+    /// The queues of small and of large requests.
+    lanes: [Lane; 2],
     /// The queue of complete requests that need a little more memory to be decoded.
     growing: Mutex<()>,
+}
+
+/// A queue of requests.
+#[derive(Default)]
+struct Lane {
+    /// The first request holds this lock.
+    first: Mutex<()>,
+    /// The number of requests in the queue. Probing the lock instead would make a concurrent probe see a queue.
+    len: AtomicUsize,
+}
+
+/// Counts a request as waiting in a lane until it is dropped.
+struct Place<'a>(&'a Lane);
+
+impl Lane {
+    fn join(&self) -> Place<'_> {
+        self.len.fetch_add(1, Ordering::Relaxed);
+        Place(self)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.len.load(Ordering::Relaxed) == 0
+    }
+}
+
+impl Drop for Place<'_> {
+    fn drop(&mut self) {
+        self.0.len.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// The memory that a request needs, as far as its body has shown that.
@@ -66,7 +96,10 @@ impl RequestQueue {
         let max = self.share(is_large);
         let (bytes, lane) = (need.bytes.min(max - OVERHEAD_BYTES), &self.lanes[usize::from(is_large)]);
         let fits = match ticket.bytes {
-            Some(0) => lane.try_lock().is_ok() && ticket.capacity.grow_within(bytes, max),
+            Some(0) if lane.is_empty() => ticket.capacity.grow_within(bytes, max),
+            // Each turn in a lane may have to wake another thread. If all requests joined it although memory is
+            // plentiful, it might never drain.
+            Some(0) => !is_large && ticket.capacity.grow_within(bytes, max / 2),
             Some(covered) => bytes <= covered || ticket.capacity.grow_within(bytes - covered, max),
             None => false,
         };
@@ -88,7 +121,8 @@ impl RequestQueue {
         let buffered = bytes.min(need.waiting_bytes).saturating_sub(OVERHEAD_BYTES);
         let _waiting = self.waiting.reserve_request().filter(|capacity| capacity.grow(buffered))?;
         let turn = async {
-            let _first = lane.lock().await;
+            let _place = lane.join();
+            let _first = lane.first.lock().await;
             self.budget.wait_for_request(bytes, max).await
         };
         // Boxed, because it is rare and would make the future of every request larger.
@@ -144,5 +178,30 @@ mod tests {
         assert!(request(1_000, 60).now_or_never().unwrap().is_some());
         drop(first);
         assert!(second.await.is_some() && third.await.is_some());
+    }
+
+    #[test]
+    fn concurrent_requests_that_fit_never_queue() {
+        // No request may wait, so one that tried to would be rejected.
+        let queue = RequestQueue::new(ByteBudget::new(1_000_000), 0);
+        let admit = || queue.cover(queue.enter()?, need(100_000), after(60)).now_or_never()?;
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| assert!((0..20_000).all(|_| admit().is_some())));
+            }
+        });
+    }
+
+    #[tokio::test]
+    async fn a_small_request_passes_its_lane_only_while_memory_is_plentiful() {
+        let queue = RequestQueue::new(ByteBudget::new(1_000_000), 150_000);
+        let request = |bytes| queue.cover(queue.enter().unwrap(), need(bytes), after(60));
+        assert!(queue.budget.reserve(850_000, usize::MAX));
+        let mut first = pin!(request(50_000));
+        assert!(poll!(&mut first).is_pending());
+        assert!(request(1_000).now_or_never().is_none());
+        queue.budget.release(850_000);
+        assert!(request(1_000).now_or_never().flatten().is_some());
+        assert!(first.await.is_some() && queue.lanes[0].is_empty());
     }
 }

@@ -111,7 +111,7 @@ impl Admission {
     /// Counts another slot as in use, unless `limit` already are.
     fn take_below(&self, limit: usize) -> bool {
         let taken = |in_use| (in_use < limit).then_some(in_use + 1);
-        self.in_use.fetch_update(Ordering::Relaxed, Ordering::Relaxed, taken).is_ok()
+        self.in_use.fetch_update(Ordering::SeqCst, Ordering::SeqCst, taken).is_ok()
     }
 
     /// Returns whether all slots are in use, and records a rejection if they are.
@@ -126,7 +126,7 @@ impl Admission {
 
     /// Releases a slot.
     fn release(&self, now: impl FnOnce() -> Instant) {
-        let in_use = self.in_use.fetch_sub(1, Ordering::Relaxed);
+        let in_use = self.in_use.fetch_sub(1, Ordering::SeqCst);
         // The limit cannot rise above its maximum, so there is no need to read the clock in that case.
         if in_use >= LIMIT_MIN && self.limit.load(Ordering::Relaxed) < self.max {
             self.window.lock().quiet_since = now();

@@ -3,12 +3,21 @@
 use super::{Admission, Kind, Slot};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 use tokio::sync::oneshot;
 
-/// The waiting requests. Each receives a message once a slot has been taken for it.
-pub(super) type Queue = Mutex<VecDeque<oneshot::Sender<()>>>;
+/// The waiting requests.
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    /// Each waiter receives a message once a slot has been taken for it.
+    waiters: Mutex<VecDeque<oneshot::Sender<()>>>,
+    /// Lets requests avoid the lock while none waits. It changes only under the lock.
+    ///
+    /// A waiter sets it and then looks for a free slot, whereas a release frees a slot and then reads it. All four
+    /// accesses are sequentially consistent, so at least one side notices the other.
+    has_waiters: AtomicBool,
+}
 
 /// A place in the queue. Dropping it releases a slot that has been granted but not received.
 struct Place<'a>(&'a Admission, oneshot::Receiver<()>);
@@ -27,6 +36,7 @@ impl Admission {
     pub async fn acquire(&self, kind: Kind) -> Slot<'_> {
         if let Some(mut place) = self.take_or_enqueue() {
             self.on_rejection(Instant::now());
+            // A slot may have been released before this request was in the queue.
             self.admit_waiting();
             (&mut place.1).await.expect("the queue drops only the places that were abandoned");
         }
@@ -40,10 +50,10 @@ impl Admission {
     }
 
     fn take_or_enqueue(&self) -> Option<Place<'_>> {
-        let mut queue = self.queue.lock();
-        if queue.is_empty() && self.take_for_queue() {
+        if !self.queue.has_waiters.load(Ordering::SeqCst) && self.take_for_queue() {
             return None;
         }
+        let mut queue = self.queue.waiters.lock();
         if queue.len() == queue.capacity() {
             queue.retain(|waiter| !waiter.is_closed());
             let len = queue.len();
@@ -51,17 +61,22 @@ impl Admission {
         }
         let (sender, receiver) = oneshot::channel();
         queue.push_back(sender);
+        self.queue.has_waiters.store(true, Ordering::SeqCst);
         Some(Place(self, receiver))
     }
 
     /// Passes the free slots to the requests that have waited longest.
     pub(super) fn admit_waiting(&self) {
-        let mut queue = self.queue.lock();
+        if !self.queue.has_waiters.load(Ordering::SeqCst) {
+            return;
+        }
+        let mut queue = self.queue.waiters.lock();
         while !queue.is_empty() && self.take_for_queue() {
             if queue.pop_front().is_none_or(|waiter| waiter.send(()).is_err()) {
-                self.in_use.fetch_sub(1, Ordering::Relaxed);
+                self.in_use.fetch_sub(1, Ordering::SeqCst);
             }
         }
+        self.queue.has_waiters.store(!queue.is_empty(), Ordering::SeqCst);
     }
 }
 
@@ -85,5 +100,24 @@ mod tests {
         assert!(fourth.now_or_never().is_some());
         drop(held);
         assert_eq!(admission.usage(), (0, 8));
+    }
+
+    #[test]
+    fn a_release_on_another_thread_always_reaches_a_waiter() {
+        let admission = Admission::new(1, Duration::ZERO);
+        let take_turns = || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+            runtime.block_on(async {
+                for _ in 0..2_000 {
+                    let slot = tokio::time::timeout(Duration::from_secs(30), admission.acquire(Kind::Write)).await;
+                    assert!(slot.is_ok(), "the waiter was not woken");
+                }
+            });
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(take_turns);
+            take_turns();
+        });
+        assert_eq!(admission.usage(), (0, 1));
     }
 }

@@ -120,6 +120,15 @@ impl RequestCapacity {
         is_reserved
     }
 
+    /// Changes the capacity, which must not be shared, to `bytes`. Returns `false` if the budget is exhausted.
+    fn resize(&self, bytes: usize) -> bool {
+        let before = self.bytes.fetch_min(bytes, Ordering::Relaxed);
+        if before > bytes {
+            self.budget.release(before - bytes);
+        }
+        before >= bytes || self.grow(bytes - before)
+    }
+
     /// Waits until `bytes` of additional capacity fit without the total exceeding `max`, and reserves them.
     pub(crate) async fn wait_to_grow(&self, bytes: usize, max: usize) {
         loop {
@@ -147,11 +156,13 @@ pub(crate) struct BufferCapacity(Option<Arc<RequestCapacity>>);
 impl BufferCapacity {
     /// Adjusts the reservation to the size of the buffer. Returns `false` if the budget is exhausted.
     pub(crate) fn resize(&mut self, budget: &Arc<ByteBudget>, bytes: usize) -> bool {
-        self.0 = None;
         if bytes <= OVERHEAD_BYTES {
+            self.0 = None;
             return true;
         }
-        self.0 = budget.reserve_request().filter(|capacity| capacity.grow(bytes));
+        // The reservation is adjusted in place, because another thread could take what is released.
+        let capacity = self.0.take().or_else(|| budget.reserve_request());
+        self.0 = capacity.filter(|capacity| capacity.resize(OVERHEAD_BYTES + bytes));
         self.0.is_some()
     }
 }

@@ -196,3 +196,15 @@ async fn body_1_a_truncated_http_1_upload_is_rejected() {
         assert_eq!(received(first_part, rest).await.unwrap(), "half whole");
     }
 }
+
+#[test]
+fn a_buffer_keeps_its_capacity_while_it_is_resized() {
+    let (budget, mut buffer) = (ByteBudget::new(OVERHEAD_BYTES + 20_000), BufferCapacity::default());
+    assert!(buffer.resize(&budget, 10_000) && buffer.resize(&budget, 20_000));
+    // Other holders may overfill the budget, and a new reservation would then fail.
+    assert!(budget.reserve(50_000, usize::MAX));
+    assert!(buffer.resize(&budget, 20_000) && buffer.resize(&budget, 15_000));
+    assert_eq!(budget.reserved.load(Ordering::Relaxed), OVERHEAD_BYTES + 65_000);
+    assert!(!buffer.resize(&budget, 16_000));
+    assert_eq!(budget.reserved.load(Ordering::Relaxed), 50_000);
+}

@@ -23,12 +23,14 @@ const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Pool {
     free: Arc<Semaphore>,
     max: usize,
+    /// Held while spare memory is taken, so that two threads cannot both count on the same free bytes (ETCD-21).
+    taking_spare: Mutex<()>,
 }
 
 impl Pool {
     fn new(max: usize) -> Pool {
         planted!(StreamedMemoryUnlimited => let max = Semaphore::MAX_PERMITS);
-        Pool { free: Arc::new(Semaphore::new(max)), max }
+        Pool { free: Arc::new(Semaphore::new(max)), max, taking_spare: Mutex::default() }
     }
 
     async fn acquire(&self, bytes: usize) -> OwnedSemaphorePermit {
@@ -38,6 +40,7 @@ impl Pool {
 
     /// Takes memory only if half of the pool stays free.
     fn spare(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let _taking = self.taking_spare.lock();
         let bytes = u32::try_from(bytes).ok().filter(|_| self.free.available_permits() >= self.max / 2 + bytes)?;
         self.free.clone().try_acquire_many_owned(bytes).ok()
     }
@@ -232,5 +235,16 @@ mod tests {
         }
         let is_closed = |it: Recipient| futures::FutureExt::now_or_never(it.0.must_close.notified()).is_some();
         assert_eq!([reading, unserved, waiting].map(is_closed), [false; 3]);
+    }
+
+    #[test]
+    fn etcd_21_concurrent_requests_for_spare_memory_leave_half_of_a_pool_free() {
+        let pool = Pool::new(100);
+        let leaves_half = || pool.spare(50).is_none_or(|_held| pool.free.available_permits() >= 50);
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| assert!((0..20_000).all(|_| leaves_half())));
+            }
+        });
     }
 }

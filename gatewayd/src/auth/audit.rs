@@ -129,6 +129,9 @@ pub struct Audit {
     /// The number of lines dropped because the pipe was full.
     pub(crate) lost: AtomicU64,
     aggregates: Mutex<Aggregates>,
+    /// Held while a line is dated and written, so that lines are in the order of their times and the parts of one are
+    /// adjacent. It is taken after `aggregates`.
+    writing: Mutex<()>,
 }
 
 /// The subject of one of a request's audit lines.
@@ -250,12 +253,15 @@ impl Audit {
             problem: Mutex::default(),
             lost: AtomicU64::new(0),
             aggregates: Mutex::default(),
+            writing: Mutex::default(),
         }
     }
 
     fn write(&self, line: &Line, repeats: Option<u64>) {
-        let (time, parts) = (mareedb_api::time::show(wall_ms()), split(&line.what));
+        let parts = split(&line.what);
         let (count, mut line) = (parts.len(), line.clone());
+        let _writing = self.writing.lock();
+        let time = mareedb_api::time::show(wall_ms());
         for (number, description) in (1..).zip(parts) {
             line.what = description;
             let part = (count > 1).then(|| format!("{number}/{count}"));
@@ -361,5 +367,28 @@ impl Audit {
         let line = Line { outcome: ErrorCode::OutcomeUnknown.as_str().into(), ..Line::of(caller, user, call) };
         let subjects = subjects.into_iter().map(|subject| (subject, None)).collect();
         Ok(Some(Box::new(Entry { audit: self, line, subjects, context: caller.audit_context.clone() })))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_parts_of_a_line_stay_together_when_threads_write_concurrently() {
+        let (reader, writer) = std::io::pipe().unwrap();
+        let text = std::thread::spawn(move || std::io::read_to_string(reader).unwrap());
+        let audit = Audit::new(&Config::default());
+        audit.pipe.set(writer.into()).unwrap();
+        let line = Line { what: "x".repeat(TEXT_MAX + 1), ..Line::default() };
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| (0..200).for_each(|_| audit.write(&line, None)));
+            }
+        });
+        drop(audit);
+        let text = text.join().unwrap();
+        assert_eq!(text.lines().count(), 1_600);
+        assert!(text.lines().zip(["1/2", "2/2"].into_iter().cycle()).all(|(line, part)| line.contains(part)));
     }
 }

@@ -90,12 +90,19 @@ fn overloaded(reason: &str) -> ApiError {
 /// The verifications in progress, keyed by password tag and stored hash.
 type Checks = HashMap<(Tag, String), Shared<BoxFuture<'static, bool>>>;
 
-pub(crate) struct Passwords {
+/// What is known about passwords. One lock covers it and the rate limits, so that concurrent requests can neither
+/// exceed a limit nor repeat a verification that has just finished.
+#[derive(Default)]
+struct Known {
     /// Each user's stored hash and the tag of the password that matched it.
-    verified: Mutex<HashMap<String, (String, Tag)>>,
+    verified: HashMap<String, (String, Tag)>,
     /// The passwords known not to match a stored hash. Repeating one does not count as a new guess.
-    wrong: Mutex<HashSet<(Tag, String)>>,
-    checks: Mutex<Checks>,
+    wrong: HashSet<(Tag, String)>,
+    checks: Checks,
+}
+
+pub(crate) struct Passwords {
+    known: Mutex<Known>,
     /// Allows one hash computation at a time, including those for password changes (SEC-9).
     hash_permit: Arc<Semaphore>,
     /// Rate-limits wrong passwords per address and user. Accounts are never locked, because anyone could then lock a
@@ -109,9 +116,7 @@ impl Default for Passwords {
         let hash_permit = Arc::new(Semaphore::new(1));
         planted!(HashesInParallel => hash_permit.add_permits(WAITING_MAX - 1));
         Passwords {
-            verified: Mutex::default(),
-            wrong: Mutex::default(),
-            checks: Mutex::default(),
+            known: Mutex::default(),
             hash_permit,
             by_user: RateLimit::new(10, Duration::from_secs(1)),
             by_address: RateLimit::new(100, Duration::from_millis(200)),
@@ -139,7 +144,7 @@ impl Passwords {
 
     /// Evicts the cached passwords of removed users.
     pub(super) fn retain(&self, is_user: impl Fn(&str) -> bool) {
-        self.verified.lock().retain(|user, _| is_user(user));
+        self.known.lock().verified.retain(|user, _| is_user(user));
     }
 
     /// Checks a password against a stored hash. An empty hash, as used for an unknown user, takes the same time.
@@ -149,22 +154,25 @@ impl Passwords {
         stored: &str,
         from: Option<IpAddr>,
     ) -> Result<bool, ApiError> {
-        let is_correct =
-            self.verified.lock().get(&password.user).is_some_and(|(hash, tag)| hash == stored && *tag == password.tag);
         let was_verified = password.was_verified.load(Ordering::Relaxed);
-        if is_correct && was_verified {
-            return Ok(true);
-        }
-        let id = (password.tag, stored.to_owned());
-        if self.wrong.lock().contains(&id) {
-            return Ok(false);
-        }
-        let caller = (from.map(network), password.user.clone());
-        // Apply the rate limit before accepting a cached password. Otherwise it could be guessed without limit.
-        if !was_verified && !self.by_user.wait(&caller).is_zero() {
-            return Err(overloaded("too many failed login attempts for this user from this address"));
-        }
-        let is_correct = is_correct || self.check(password.text.clone(), id, caller)?.await;
+        let (id, caller) = ((password.tag, stored.to_owned()), (from.map(network), password.user.clone()));
+        let check = {
+            let mut known = self.known.lock();
+            let is_cached =
+                known.verified.get(&password.user).is_some_and(|(hash, tag)| hash == stored && *tag == password.tag);
+            if !is_cached && known.wrong.contains(&id) {
+                return Ok(false);
+            }
+            // Apply the rate limit before accepting a cached password. Otherwise it could be guessed without limit.
+            if !was_verified && !self.by_user.wait(&caller).is_zero() {
+                return Err(overloaded("too many failed login attempts for this user from this address"));
+            }
+            if is_cached { None } else { Some(self.check(&mut known.checks, password.text.clone(), id, caller)?) }
+        };
+        let is_correct = match check {
+            Some(check) => check.await,
+            None => true,
+        };
         password.was_verified.store(is_correct, Ordering::Relaxed);
         Ok(is_correct)
     }
@@ -172,11 +180,11 @@ impl Passwords {
     /// Starts verifying a password, or joins the verification that another request has started.
     fn check(
         self: &Arc<Self>,
+        checks: &mut Checks,
         text: String,
         id: (Tag, String),
         caller: (Option<IpAddr>, String),
     ) -> Result<Shared<BoxFuture<'static, bool>>, ApiError> {
-        let mut checks = self.checks.lock();
         if let Some(check) = checks.get(&id) {
             return Ok(check.clone());
         }
@@ -190,18 +198,18 @@ impl Passwords {
             let (tag, stored) = &check_id;
             let hash = this.hash_serially(text, salt_of(stored).unwrap_or_default()).await;
             let is_correct = hash.as_ref() == Some(stored);
+            let mut known = this.known.lock();
             if is_correct {
                 this.by_user.refund(&caller);
                 this.by_address.refund(&caller.0);
-                this.verified.lock().insert(caller.1, (stored.clone(), *tag));
+                known.verified.insert(caller.1, (stored.clone(), *tag));
             } else if hash.is_some_and(|hash| salt_of(&hash).is_some()) {
-                let mut wrong = this.wrong.lock();
-                if wrong.len() >= WRONG_MAX {
-                    wrong.clear();
+                if known.wrong.len() >= WRONG_MAX {
+                    known.wrong.clear();
                 }
-                wrong.insert(check_id.clone());
+                known.wrong.insert(check_id.clone());
             }
-            this.checks.lock().remove(&check_id);
+            known.checks.remove(&check_id);
             is_correct
         });
         let check = check.map(|is_correct| is_correct.unwrap_or(false)).boxed().shared();

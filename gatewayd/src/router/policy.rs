@@ -148,15 +148,46 @@ impl Router {
 
     /// Installs an encoded policy if it is newer than the current one.
     pub fn offer_policy(&self, encoded: &bytes::Bytes) {
-        let before = self.access.policy(ReadConsistency::Local);
-        if before.as_ref().is_some_and(|before| before.encoded == *encoded) {
+        let current = || self.access.policy(ReadConsistency::Local);
+        if current().is_some_and(|current| current.encoded == *encoded) {
             return;
         }
         let policy = Policy::decode(encoded.clone());
-        if before.as_ref().is_some_and(|before| before.document.number >= policy.document.number) {
+        // Without the lock, a slower thread could replace a newer policy or its TLS rules with older ones.
+        let _installing = self.access.installing.lock();
+        if current().is_some_and(|current| current.document.number >= policy.document.number) {
             return;
         }
         self.peers().tls.set_rules(policy.is_used(), &policy.document.refused_certificates);
         self.access.set_policy(policy);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::router::tests::TestNode;
+    use prost::Message;
+
+    #[test]
+    fn access_2_concurrent_offers_never_bring_back_an_older_policy() {
+        const POLICIES: u64 = 2_000;
+        let router = TestNode::new(mareedb_config::Config::default()).router;
+        let first_version = router.access.version();
+        let offer_all = || {
+            for number in 1..=POLICIES {
+                let policy = mareedb_api::v1::Policy { number, ..Default::default() };
+                router.offer_policy(&policy.encode_to_vec().into());
+                let installed = router.access.policy(ReadConsistency::Local).unwrap().document.number;
+                assert!(installed >= number, "policy {installed} has replaced policy {number}");
+                assert!(router.access.version() >= first_version + installed, "the version lags behind the policy");
+            }
+        };
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(offer_all);
+            }
+        });
+        assert_eq!(router.access.version(), first_version + POLICIES);
     }
 }

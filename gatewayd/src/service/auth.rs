@@ -64,8 +64,15 @@ impl AuthService {
     /// (ACCESS-3). In BFT mode only the local setting counts, because other nodes are untrusted and each has its own
     /// users.
     async fn require_tls(&self, deadline: Instant) -> Result<(), ApiError> {
-        let is_alone = !self.router.is_bft() && self.router.await_metadata(deadline).await?.is_alone();
+        let view = if self.router.is_bft() { None } else { Some(self.router.await_metadata(deadline).await?) };
+        let is_alone = view.as_ref().is_some_and(|view| view.is_alone());
         let mut members = self.members_security(false).await;
+        // The query uses a later view, which lists only the initial members if consensusd has just restarted.
+        for member in view.iter().flat_map(|view| view.members.iter().filter(|it| Some(it.id) != view.me.id)) {
+            if !members.iter().any(|(name, ..)| *name == member.name) {
+                members.push((member.name.clone(), None, Vec::new()));
+            }
+        }
         members.retain(|(_, security, _)| match security {
             _ if self.router.is_bft() => self.router.config.tls.mode != TlsMode::Required,
             Some(security) => security.tls_mode != TlsMode::Required.as_str(),

@@ -20,7 +20,7 @@ pub(crate) enum PlaintextKind {
 
 #[derive(Default)]
 pub(crate) struct PlaintextStats {
-    /// Number of opened and closed connections of each kind.
+    /// For each kind, the number of connections that were ever opened and the number that are still open.
     counts: [[AtomicU64; 2]; 2],
     /// Recent addresses with the time of their last connection, newest first.
     callers: Mutex<VecDeque<(IpAddr, u64)>>,
@@ -31,7 +31,9 @@ pub(crate) struct PlaintextConnection(Arc<PlaintextStats>, PlaintextKind);
 
 impl PlaintextStats {
     pub(crate) fn open(self: &Arc<Self>, kind: PlaintextKind, from: IpAddr) -> PlaintextConnection {
-        self.counts[kind as usize][0].fetch_add(1, Ordering::Relaxed);
+        for count in &self.counts[kind as usize] {
+            count.fetch_add(1, Ordering::Relaxed);
+        }
         let mut callers = self.callers.lock();
         callers.retain(|(address, _)| *address != from);
         callers.push_front((from, wall_ms()));
@@ -41,8 +43,8 @@ impl PlaintextStats {
 
     /// Returns the total number of connections opened and the number still open.
     pub(crate) fn count(&self, kind: PlaintextKind) -> (u64, u64) {
-        let [opened, closed] = self.counts[kind as usize].each_ref().map(|count| count.load(Ordering::Relaxed));
-        (opened, opened.saturating_sub(closed))
+        let [opened, open] = self.counts[kind as usize].each_ref().map(|count| count.load(Ordering::Relaxed));
+        (opened, open)
     }
 
     pub(crate) fn callers(&self) -> Vec<v1::PlainCaller> {
@@ -56,6 +58,6 @@ impl PlaintextStats {
 
 impl Drop for PlaintextConnection {
     fn drop(&mut self) {
-        self.0.counts[self.1 as usize][1].fetch_add(1, Ordering::Relaxed);
+        self.0.counts[self.1 as usize][1].fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -1,6 +1,7 @@
 //! Counters and latency histograms for the requests that this gateway serves.
 
 use super::partition_writes::PartitionWrites;
+use super::sharded::Sharded;
 use super::slow_log::SlowLog;
 use futures::FutureExt;
 use mareedb_ipc::wire::ETCD_GROUP;
@@ -54,7 +55,7 @@ impl Hop {
     }
 }
 
-// `Metrics::hops` is indexed by a hop's discriminant.
+// `Shard::hops` is indexed by a hop's discriminant.
 const _: () = {
     let mut at = 0;
     while at < HOPS.len() {
@@ -71,14 +72,20 @@ pub(crate) const READS: [&str; 3] = ["get", "range", "etcd_range"];
 /// Number of requests by operation and code.
 type RequestCounts = BTreeMap<(&'static str, &'static str), u64>;
 
-/// Counters and histograms accumulated since this process started.
+/// The measurements of one thread.
 #[derive(Default)]
-pub struct Metrics {
+struct Shard {
     requests: Mutex<RequestCounts>,
     durations: Mutex<BTreeMap<&'static str, Histogram>>,
     hops: [Histogram; HOPS.len()],
     /// The subset of [`Hop::Forward`] that covers writes.
     forwarded_writes: Histogram,
+}
+
+/// Counters and histograms accumulated since this process started.
+#[derive(Default)]
+pub struct Metrics {
+    shards: Sharded<Shard>,
     /// The slowest requests.
     pub slow: SlowLog,
     /// Client writes per group. Partitions are counted once the key space has been split.
@@ -88,12 +95,13 @@ pub struct Metrics {
 impl Metrics {
     /// Records a completed request with its result code and latency.
     pub fn count_request(&self, operation: &'static str, code: &'static str, took: Duration) {
-        *self.requests.lock().entry((operation, code)).or_default() += 1;
+        let shard = self.shards.local();
+        *shard.requests.lock().entry((operation, code)).or_default() += 1;
         // The router counts native writes, because only it knows their partition.
         if operation.starts_with("etcd_") && code == "OK" && WRITES.contains(&operation) {
             self.partition_writes.count(ETCD_GROUP);
         }
-        let mut durations = self.durations.lock();
+        let mut durations = shard.durations.lock();
         durations.entry(operation).or_default().record(took);
     }
 
@@ -122,19 +130,19 @@ impl Metrics {
 
     /// Records how long a hop took, whether it succeeded or not.
     pub fn record_hop(&self, hop: Hop, took: Duration) {
-        self.hops[hop as usize].record(took);
+        self.shards.local().hops[hop as usize].record(took);
     }
 
     /// Records the step latencies of a write that this node handled as leader.
     pub fn record_steps(&self, steps: &WriteSteps) {
         for (hop, us) in [(Hop::Order, steps.order_us), (Hop::Quorum, steps.quorum_us), (Hop::Apply, steps.apply_us)] {
-            self.hops[hop as usize].record_us(us.into());
+            self.shards.local().hops[hop as usize].record_us(us.into());
         }
     }
 
     /// Records the latency of a write that was forwarded to another node.
     pub fn record_forwarded_write(&self, took: Duration) {
-        self.forwarded_writes.record(took);
+        self.shards.local().forwarded_writes.record(took);
     }
 
     /// Returns the latency histograms of the write steps: admit, forward, order, disk and apply.
@@ -143,10 +151,10 @@ impl Metrics {
     /// admit and forward, and the leader records order and apply. In BFT mode, order covers all time spent in
     /// consensusd.
     pub fn steps(&self, is_bft: bool) -> [HistogramSnapshot; 5] {
-        let hop = |hop: Hop| self.hops[hop as usize].snapshot();
+        let hop = |hop: Hop| self.merged(|shard| &shard.hops[hop as usize]);
         [
             hop(Hop::Admit),
-            self.forwarded_writes.snapshot(),
+            self.merged(|shard| &shard.forwarded_writes),
             hop(if is_bft { Hop::Propose } else { Hop::Order }),
             HistogramSnapshot::default(),
             hop(Hop::Apply),
@@ -164,31 +172,48 @@ impl Metrics {
     }
 
     fn merged_durations(&self, operations: &[&str]) -> HistogramSnapshot {
-        let durations = self.durations.lock();
         let mut sum = HistogramSnapshot::default();
-        for operation in operations {
-            if let Some(durations) = durations.get(operation) {
-                sum.add(&durations.snapshot());
+        for shard in self.shards.all() {
+            let durations = shard.durations.lock();
+            for histogram in operations.iter().filter_map(|operation| durations.get(operation)) {
+                sum.add(&histogram.snapshot());
             }
+        }
+        sum
+    }
+
+    /// Returns the sum of one histogram over all threads.
+    fn merged(&self, histogram: impl Fn(&Shard) -> &Histogram) -> HistogramSnapshot {
+        let mut sum = HistogramSnapshot::default();
+        for shard in self.shards.all() {
+            sum.add(&histogram(shard).snapshot());
         }
         sum
     }
 
     /// Returns the number of requests by operation and code.
     pub fn requests(&self) -> RequestCounts {
-        self.requests.lock().clone()
+        let mut sums = RequestCounts::new();
+        for (labels, count) in self.shards.all().flat_map(|shard| shard.requests.lock().clone()) {
+            *sums.entry(labels).or_default() += count;
+        }
+        sums
     }
 
     /// Returns the request latency histograms by operation.
     pub fn durations(&self) -> Vec<(&'static str, HistogramSnapshot)> {
-        let durations = self.durations.lock();
-        let counted = durations.iter();
-        counted.map(|(operation, durations)| (*operation, durations.snapshot())).collect()
+        let mut sums = BTreeMap::<&'static str, HistogramSnapshot>::new();
+        for shard in self.shards.all() {
+            for (operation, histogram) in shard.durations.lock().iter() {
+                sums.entry(*operation).or_default().add(&histogram.snapshot());
+            }
+        }
+        sums.into_iter().collect()
     }
 
     /// Returns the hop latency histograms by label.
     pub fn hops(&self) -> [(&'static str, HistogramSnapshot); HOPS.len()] {
-        HOPS.map(|(hop, label)| (label, self.hops[hop as usize].snapshot()))
+        HOPS.map(|(hop, label)| (label, self.merged(|shard| &shard.hops[hop as usize])))
     }
 }
 
@@ -226,5 +251,23 @@ mod tests {
         assert_eq!((writes.count(), writes.sum_us), (3, 2_730_000));
         assert_eq!((reads.count(), reads.sum_us), (2, 696_320_000));
         assert!(metrics.steps(false).iter().all(|step| step.count() == 0));
+    }
+
+    #[test]
+    fn the_measurements_of_all_threads_are_added_up() {
+        let metrics = Metrics::default();
+        std::thread::scope(|scope| {
+            for _ in 0..20 {
+                scope.spawn(|| {
+                    metrics.count_request("etcd_put", "OK", Duration::from_millis(1));
+                    metrics.record_hop(Hop::Admit, Duration::from_millis(1));
+                });
+            }
+        });
+        assert_eq!(metrics.requests()[&("etcd_put", "OK")], 20);
+        let histograms = [metrics.writes(), metrics.durations().remove(0).1, metrics.steps(false)[0].clone()];
+        assert_eq!(histograms.map(|histogram| histogram.count()), [20; 3]);
+        metrics.partition_writes.rotate(1_000);
+        assert_eq!(metrics.partition_writes.rates()[0].writes_per_s, 20.0);
     }
 }

@@ -2,4 +2,5 @@
 
 pub mod metrics;
 pub(crate) mod partition_writes;
+mod sharded;
 pub mod slow_log;

@@ -1,5 +1,6 @@
 //! Measures the write throughput of this gateway's clients per partition. The console sums the rates of all nodes.
 
+use super::sharded::Sharded;
 use mareedb_api::v1::PartitionRate;
 use mareedb_ipc::wire::GroupId;
 use parking_lot::Mutex;
@@ -7,34 +8,38 @@ use std::collections::BTreeMap;
 
 /// Write counts per partition, reset at the end of each interval.
 #[derive(Default)]
-pub struct PartitionWrites(Mutex<Counts>);
+pub struct PartitionWrites {
+    writes: Sharded<Mutex<BTreeMap<GroupId, u32>>>,
+    intervals: Mutex<Intervals>,
+}
 
 #[derive(Default)]
-struct Counts {
+struct Intervals {
     since_ms: u64,
-    writes: BTreeMap<GroupId, u32>,
     last_rates: BTreeMap<u64, f64>,
 }
 
 impl PartitionWrites {
     pub(crate) fn count(&self, group: GroupId) {
-        *self.0.lock().writes.entry(group).or_default() += 1;
+        *self.writes.local().lock().entry(group).or_default() += 1;
     }
 
     /// Closes the current interval and computes its rates. Called about once per second.
     pub(crate) fn rotate(&self, now_ms: u64) {
-        let mut counts = self.0.lock();
-        let since_ms = std::mem::replace(&mut counts.since_ms, now_ms);
+        let mut intervals = self.intervals.lock();
+        let since_ms = std::mem::replace(&mut intervals.since_ms, now_ms);
         let span_ms = u32::try_from(now_ms.abs_diff(since_ms)).unwrap_or(u32::MAX).max(1);
-        let rate = |writes| f64::from(writes) * 1_000.0 / f64::from(span_ms);
-        let writes = std::mem::take(&mut counts.writes).into_iter();
-        counts.last_rates = writes.map(|(group, writes)| (group.0.into(), rate(writes))).collect();
+        intervals.last_rates.clear();
+        for (group, writes) in self.writes.all().flat_map(|shard| std::mem::take(&mut *shard.lock())) {
+            let rate = f64::from(writes) * 1_000.0 / f64::from(span_ms);
+            *intervals.last_rates.entry(group.0.into()).or_default() += rate;
+        }
     }
 
     /// Returns the writes per second in the last interval, omitting idle partitions.
     pub(crate) fn rates(&self) -> Vec<PartitionRate> {
-        let counts = self.0.lock();
-        let rates = counts.last_rates.iter();
+        let intervals = self.intervals.lock();
+        let rates = intervals.last_rates.iter();
         rates.map(|(&id, &writes_per_s)| PartitionRate { id, writes_per_s }).collect()
     }
 }

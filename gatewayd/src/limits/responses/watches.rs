@@ -5,7 +5,7 @@
 //! reading are evicted. Those clients resume from their last event.
 
 use super::client::Connection;
-use crate::limits::byte_budget::{ByteBudget, OVERHEAD_BYTES};
+use crate::limits::byte_budget::ByteBudget;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -143,18 +143,46 @@ impl WatchBudget {
 
     /// Returns whether a message with `bytes` of keys and values fits, and evicts stalled watches if it does not.
     pub(crate) fn has_capacity(&self, bytes: usize) -> bool {
-        let sixths = SHARES.iter().find(|(size, _)| bytes <= *size).map_or(0, |(_, sixths)| *sixths);
-        // JSON encoding may double the size.
-        let needed = bytes.saturating_mul(2).saturating_add(OVERHEAD_BYTES);
-        if self.bytes.reserve(needed, self.bytes.max() / 6 * sixths) {
-            self.bytes.release(needed);
-            return true;
+        let fits = self.fits(bytes);
+        if !fits {
+            self.evict_stalled();
         }
-        let (now, mut next_eviction) = (Instant::now(), self.next_eviction.lock());
+        fits
+    }
+
+    /// Returns whether a message with `bytes` of keys and values fits. It reserves nothing, because even a brief
+    /// reservation would make the budget appear full to other threads.
+    pub(crate) fn fits(&self, bytes: usize) -> bool {
+        let sixths = SHARES.iter().find(|(size, _)| bytes <= *size).map_or(0, |(_, sixths)| *sixths);
+        let left_free = self.bytes.max() - self.bytes.max() / 6 * sixths;
+        // JSON encoding may double the size.
+        !self.bytes.is_full(bytes.saturating_mul(2).saturating_add(left_free))
+    }
+
+    /// Evicts the watches whose clients have stopped reading, unless that has just been done.
+    pub(crate) fn evict_stalled(&self) {
+        let Some(mut next_eviction) = self.next_eviction.try_lock() else { return };
+        let now = Instant::now();
         if now >= *next_eviction {
             *next_eviction = now + super::POLL_INTERVAL;
             self.backlogs.lock().iter().filter_map(Weak::upgrade).for_each(|backlog| backlog.evict_if_stalled(now));
         }
-        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checks_for_capacity_on_several_threads_do_not_affect_each_other() {
+        let budget = WatchBudget::new(6 << 20);
+        let largest = ((4 << 20) - crate::limits::byte_budget::OVERHEAD_BYTES) / 2;
+        assert!(!budget.has_capacity(largest + 1));
+        std::thread::scope(|scope| {
+            for _ in 0..2 {
+                scope.spawn(|| assert!((0..100_000).all(|_| budget.has_capacity(largest))));
+            }
+        });
     }
 }

@@ -4,7 +4,7 @@ use super::EtcdService;
 use mareedb_ipc::wire::{ETCD_GROUP, era};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// A shorter absence of the leader is hidden from clients. It covers an election or the restart of a daemon.
 const ABSENCE_MIN: Duration = Duration::from_secs(1);
@@ -58,11 +58,16 @@ impl EtcdService {
 
     /// Returns whether this node has a leader. It waits only if the leader has just been lost.
     pub(crate) async fn finds_leader(&self) -> bool {
+        if self.check_leader().is_none() {
+            return true;
+        }
+        // Subscribe before the check that leads to a wait, because a view can arrive at any moment.
+        let mut view = self.router.calls().watch_view();
         while let Some(since) = self.check_leader() {
             if since.elapsed() >= ABSENCE_MIN {
                 return false;
             }
-            Box::pin(self.router.wait_to_retry(ABSENCE_MIN, since + ABSENCE_MIN)).await;
+            let _ = Box::pin(timeout_at(since + ABSENCE_MIN, view.changed())).await;
         }
         true
     }

@@ -100,10 +100,12 @@ impl Sources {
 pub(super) async fn check_former(feeds: &Feeds) {
     loop {
         sleep(CHECK_INTERVAL).await;
-        let (has_watches, view) = (feeds.watches() > 0, feeds.router.view());
-        let is_member = |node| view.as_ref().is_none_or(|view| view.members.is_empty() || view.member(node).is_some());
         let due = {
             let mut sources = feeds.sources.lock();
+            // WATCH-6: read these under the lock, or a replica that another thread has just recorded could be lost.
+            let (has_watches, view) = (feeds.watches() > 0, feeds.router.view());
+            let is_member =
+                |node| view.as_ref().is_none_or(|view| view.members.is_empty() || view.member(node).is_some());
             sources.known.retain(|(_, node), _| has_watches && is_member(*node));
             sources.take_due()
         };

@@ -54,9 +54,9 @@ impl History {
 
     /// Returns a history that includes every acknowledged write, or the local one if no leader is reachable.
     async fn latest(router: &Router, awaits_election: bool) -> Result<History, EtcdError> {
-        let leader = || router.view().and_then(|view| Some(view.group(ETCD_GROUP)?.leader));
+        let leader = || router.view().and_then(|view| view.group(ETCD_GROUP)?.leader);
         for attempt in 0..CONFIRMATION_ATTEMPTS {
-            if leader().flatten().is_none() && (attempt > 0 || !awaits_election) {
+            if leader().is_none() && (attempt > 0 || !awaits_election) {
                 break;
             }
             let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
@@ -65,7 +65,7 @@ impl History {
             }
         }
         History::local(router).await.map_err(|error| {
-            let has_no_group = leader().is_none() && router.view().is_some_and(|view| view.ready);
+            let has_no_group = router.view().is_some_and(|view| view.ready && view.group(ETCD_GROUP).is_none());
             if has_no_group { EtcdError::NoLeader } else { interrupted(error) }
         })
     }

@@ -3,16 +3,15 @@
 //! tonic retains a buffer per stream that is as large as the stream's largest message. 10,000 idle watches would hold
 //! 80 MiB, or 10 GiB after receiving a 1 MiB value.
 
-use super::{Handlers, append_message, trailers};
+use super::{Handlers, PREFIX_BYTES, append_message, trailers};
 use crate::auth::Caller;
 use crate::limits::decoding::{self, LimitedCodec};
 use crate::pipeline::operation;
-use crate::service::watch::Watch;
+use crate::service::watch::{Format, Message, Watch};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use bytes::Bytes;
-use futures::StreamExt;
 use http::header::CONTENT_TYPE;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
@@ -23,17 +22,19 @@ use tonic::{Status, Streaming};
 
 pub(super) const PATH: &str = "/mareedb.v1.Kv/Watch";
 
-/// Encodes a response as an uncompressed, length-prefixed gRPC message. An error, which ends every watch, becomes the
-/// trailers.
-fn frame(message: Result<v1::WatchResponse, ApiError>) -> Frame<Bytes> {
-    match message {
-        Ok(message) => {
-            let mut bytes = Vec::new();
-            append_message(&message, &mut bytes);
-            Frame::data(bytes.into())
-        }
-        Err(error) => Frame::trailers(trailers(error.into())),
+/// Encodes a response as an uncompressed, length-prefixed gRPC message.
+fn encode(watch: &Watch, Message { revision, changes, more, stale, cluster_id }: Message) -> Bytes {
+    let mut bytes = Vec::new();
+    append_message(&v1::WatchResponse { revision, changes: Vec::new(), more, stale, cluster_id }, &mut bytes);
+    // Protobuf allows fields in any order.
+    for change in &changes {
+        watch.encode(change, Format::Protobuf, &mut bytes).expect("protobuf can represent any bytes");
     }
+    let len = u32::try_from(bytes.len() - PREFIX_BYTES).expect("a message is far smaller than 4 GiB");
+    bytes[1..PREFIX_BYTES].copy_from_slice(&len.to_be_bytes());
+    // The watch budget is charged only for the length.
+    bytes.shrink_to_fit();
+    bytes.into()
 }
 
 async fn open(handlers: &Handlers, request: Request) -> Result<Watch, Status> {
@@ -52,7 +53,15 @@ async fn open(handlers: &Handlers, request: Request) -> Result<Watch, Status> {
 pub(super) async fn serve(handlers: Handlers, request: Request) -> Response {
     match open(&handlers, request).await {
         Ok(watch) => {
-            let frames = watch.into_stream().map(|message| Ok::<_, Infallible>(frame(message)));
+            let frames = futures::stream::unfold(Some(watch), async |watch| {
+                let mut watch = watch?;
+                // An error, which ends every watch, becomes the trailers.
+                let (frame, watch) = match watch.next().await {
+                    Ok(message) => (Frame::data(encode(&watch, message)), Some(watch)),
+                    Err(error) => (Frame::trailers(trailers(error.into())), None),
+                };
+                Some((Ok::<_, Infallible>(frame), watch))
+            });
             let mut response = Response::new(Body::new(StreamBody::new(frames)));
             response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
             response

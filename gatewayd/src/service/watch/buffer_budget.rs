@@ -1,7 +1,10 @@
-//! Divides the memory for buffered changes among the feeds.
+//! Divides the memory for buffered changes among the feeds and the stored encodings of their changes.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
+
+/// The encodings may take the budget divided by this number.
+const ENCODED_DIVISOR: usize = 3;
 
 /// The memory for the buffers of all feeds.
 pub(super) struct BufferBudget {
@@ -13,6 +16,8 @@ pub(super) struct BufferBudget {
 struct Totals {
     feeds: usize,
     used: usize,
+    /// The memory of the encodings, which is not available to the feeds.
+    encoded: usize,
 }
 
 /// One feed's use of the budget, released on drop.
@@ -30,12 +35,22 @@ impl BufferBudget {
         self.totals.lock().feeds += 1;
         BufferShare { budget: self.clone(), used: 0 }
     }
+
+    pub(super) fn encoded_bytes_max(&self) -> usize {
+        self.bytes_max / ENCODED_DIVISOR
+    }
+
+    /// Records the memory of the encodings, which must not exceed [`Self::encoded_bytes_max`].
+    pub(super) fn set_encoded(&self, bytes: usize) {
+        self.totals.lock().encoded = bytes;
+    }
 }
 
 impl BufferShare {
     /// Returns what the other feeds leave unused, but at least an equal part. They shrink at their next poll.
     pub(super) fn capacity(&self) -> usize {
-        let (bytes_max, totals) = (self.budget.bytes_max, self.budget.totals.lock());
+        let totals = self.budget.totals.lock();
+        let bytes_max = self.budget.bytes_max - totals.encoded;
         bytes_max.saturating_sub(totals.used - self.used).max(bytes_max / totals.feeds)
     }
 

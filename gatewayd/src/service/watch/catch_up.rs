@@ -1,6 +1,7 @@
 //! Reads pages for watches that have fallen behind the shared buffer. When a node fails, thousands of watches move to
 //! another node at the same time, so waiting watches share reads.
 
+use super::encodings::SharedChange;
 use super::feed::Feeds;
 use super::space::KeySpace;
 use super::subscription::UNBOUNDED;
@@ -12,9 +13,8 @@ use mareedb_ipc::wire::stable::local_query::{ChangesPage, ChangesQuery, Detail, 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// Maximum number of concurrent reads. A reader has three threads for long reads.
 const READS_MAX: usize = 2;
@@ -30,12 +30,24 @@ pub(super) struct PageRequest {
     pub(super) target_bytes: u32,
 }
 
+/// Consecutive changes, which other watches may share.
+pub(super) struct Page {
+    pub(super) changes: Vec<Arc<SharedChange>>,
+    /// The position up to which the page has all matching changes.
+    pub(super) upto: Position,
+}
+
+impl From<ChangesPage> for Page {
+    fn from(page: ChangesPage) -> Page {
+        Page { changes: SharedChange::all(page.changes), upto: page.upto }
+    }
+}
+
 /// The result delivered to a waiting watch.
 enum Read {
-    Own(Result<ChangesPage, ApiError>),
-    /// A shared page. Each watch copies its part in its own task, because a thousand simultaneous copies would exhaust
-    /// memory.
-    Shared(Arc<ChangesPage>),
+    Own(Result<Page, ApiError>),
+    /// A shared page. Each watch selects its part in its own task, which spreads that work over time and threads.
+    Shared(Arc<Page>),
     /// One of the watch's partitions has lost its leader.
     Leaderless,
 }
@@ -55,17 +67,17 @@ impl PageRequest {
 
     /// Whether a shared page extends past this watch's cursor and ends on a revision boundary. The rest of a split
     /// revision might contain nothing for this watch.
-    fn can_use(&self, page: &ChangesPage) -> bool {
+    fn can_use(&self, page: &Page) -> bool {
         page.upto.key.is_none() && page.upto.revision > self.after.revision
     }
 
     /// Extracts this watch's changes from a shared page (WATCH-4).
-    fn part_of(&self, page: &ChangesPage) -> ChangesPage {
+    fn part_of(&self, page: &Page) -> Page {
         let own = page
             .changes
             .iter()
             .filter(|it| it.revision > self.after.revision && self.spec.filter.matches(&it.key, it.kind));
-        ChangesPage { changes: own.map(|change| self.spec.project(change)).collect(), upto: page.upto.clone(), ..*page }
+        Page { changes: own.cloned().collect(), upto: page.upto.clone() }
     }
 }
 
@@ -89,16 +101,17 @@ fn build_query(all: &[&PageRequest]) -> ChangesQuery {
 impl CatchUpQueue {
     /// Returns the next page of a watch. Separate tasks perform the read, because a stalled client's stream is not
     /// polled and would block the other watches.
-    pub(super) async fn page(feeds: &Arc<Feeds>, request: PageRequest) -> Result<ChangesPage, ApiError> {
+    pub(super) async fn page(feeds: &Arc<Feeds>, request: PageRequest) -> Result<Page, ApiError> {
         // Wait for leaders in the watch's own task, because all watches share the two reader tasks.
         loop {
             let deadline = feeds.router.deadline(0)?;
+            // A new leader produces a new view. Subscribe before the check, because that can arrive at any moment.
+            let mut view = feeds.router.calls().watch_view();
             while let Err(error) = feeds.space.check_leaders(&feeds.router, request.spec.filter.ranges()) {
                 if Instant::now() >= deadline {
                     return Err(error);
                 }
-                // A new leader produces a new view, which ends this wait early.
-                feeds.router.wait_to_retry(Duration::from_secs(1), deadline).await;
+                let _ = timeout_at(deadline, view.changed()).await;
             }
             let (sender, receiver) = oneshot::channel();
             {
@@ -156,7 +169,7 @@ impl CatchUpQueue {
 
 /// Reads pages until the queue is empty.
 async fn serve(feeds: Arc<Feeds>) {
-    let read = async |query| feeds.changes(query, feeds.router.deadline(0)?).await;
+    let read = async |query| feeds.changes(query, feeds.router.deadline(0)?).await.map(Page::from);
     let catch_up = &feeds.catch_up;
     let has_leaders = |it: &PageRequest| feeds.space.check_leaders(&feeds.router, it.spec.filter.ranges()).is_ok();
     while let Some(((first, sender), others)) = catch_up.next_batch(feeds.space) {

@@ -3,6 +3,7 @@
 
 use super::buffer_budget::{BufferBudget, BufferShare};
 use super::catch_up::CatchUpQueue;
+use super::encodings::Encodings;
 use super::idle::IdlePartitions;
 use super::limits::Usage;
 use super::pages::PageWithAge;
@@ -59,6 +60,7 @@ pub(crate) struct Feeds {
     pub(super) catch_up: CatchUpQueue,
     pub(super) sources: Mutex<Sources>,
     pub(super) idle: IdlePartitions,
+    pub(super) encodings: Encodings,
     item_reads: Semaphore,
     buffers: Arc<BufferBudget>,
 }
@@ -68,9 +70,22 @@ type Ranges = Vec<(Bytes, Bytes)>;
 /// A source of changes shared by all watches within one partition, or by watches of identical ranges across several.
 pub(super) struct Feed {
     pub(super) filter: Filter,
+    /// Use [`Feed::update`] for any operation that may wake watches.
     pub(super) watchers: Mutex<Watchers>,
     /// Whether the feed's partition was split, so its watches must move to other feeds.
     pub(super) is_outdated: AtomicBool,
+}
+
+impl Feed {
+    /// Applies `operation` to the watchers, and then wakes those that it has made ready. Waking a task of another
+    /// thread may take a system call, so the lock is released first.
+    pub(super) fn update<T>(&self, operation: impl FnOnce(&mut Watchers) -> T) -> T {
+        let mut watchers = self.watchers.lock();
+        let (result, wakes) = (operation(&mut watchers), watchers.take_wakes());
+        drop(watchers);
+        wakes.into_iter().for_each(Waker::wake);
+        result
+    }
 }
 
 impl Feeds {
@@ -79,6 +94,7 @@ impl Feeds {
         // The budget is small in tests, so that watches fall behind it.
         let buffers = BufferBudget::new(if cfg!(test) { 2_000 } else { router.budgets.watch_feeds });
         Arc::new(Feeds {
+            encodings: Encodings::new(buffers.clone()),
             buffers,
             router,
             space,
@@ -110,7 +126,8 @@ impl Feeds {
 
     /// Wakes every watch so that it rechecks its state.
     pub(crate) fn wake_all(&self) {
-        self.running.lock().values().for_each(|feed| feed.watchers.lock().wake_all());
+        let feeds: Vec<_> = self.running.lock().values().cloned().collect();
+        feeds.iter().for_each(|feed| feed.update(Watchers::wake_all));
     }
 
     /// Adds a watch for the changes after `from`, and returns its feed and its id in that feed. All of its partitions
@@ -144,9 +161,11 @@ impl Feeds {
             feed
         });
         let last_fault = self.sources.lock().last_fault(&feed.filter);
-        let mut watchers = feed.watchers.lock();
-        watchers.check_rebuild(Some(last_fault));
-        Ok((feed.clone(), watchers.add(spec, from, waker)))
+        let id = feed.update(|watchers| {
+            watchers.check_rebuild(Some(last_fault));
+            watchers.add(spec, from, waker)
+        });
+        Ok((feed.clone(), id))
     }
 }
 
@@ -157,7 +176,11 @@ async fn run(feeds: Arc<Feeds>, feed: Arc<Feed>, parts: usize, age: Duration) {
     let shutdown = async { drop(phase.wait_for(|phase| *phase > Phase::Running).await) };
     tokio::select! {
         () = read_loop(&feeds, &feed, parts, age) => {}
-        () = shutdown => feed.watchers.lock().close_all(&about_to_stop()),
+        () = shutdown => {
+            // Wait for any `Feeds::add` that has not seen the shutdown, because nothing else would close its watch.
+            drop(feeds.running.lock());
+            feed.update(|watchers| watchers.close_all(&about_to_stop()));
+        }
     }
 }
 
@@ -167,25 +190,8 @@ async fn read_loop(feeds: &Feeds, feed: &Feed, parts: usize, age: Duration) {
     let mut share = feeds.buffers.share();
     loop {
         let is_split = parts == 1 && feeds.space.partitions_of(&feeds.router, feed.filter.ranges()).len() > 1;
-        let after = {
-            let mut running = feeds.running.lock();
-            let mut watchers = feed.watchers.lock();
-            let is_unused = watchers.len() == 0;
-            if (is_unused || is_split) && !feed.is_outdated.swap(true, Ordering::Relaxed) {
-                running.remove(feed.filter.ranges());
-                watchers.wake_all();
-            }
-            if is_unused {
-                return;
-            }
-            if feeds.router.is_excluded() {
-                // This node will receive no more changes. The error is retryable, so clients resume on another node.
-                watchers.close_all(&feeds.router.not_ready());
-            }
-            // An idle watch must not appear up to date when it is stale.
-            watchers.set_stale(known.0 + known.1.elapsed() > STALE_AFTER);
-            watchers.published()
-        };
+        let is_stale = known.0 + known.1.elapsed() > STALE_AFTER;
+        let Some(after) = prepare_read(feeds, feed, is_split, is_stale) else { return };
         let error = match read_index(feeds, feed, after).await {
             Ok((page, age)) => {
                 known = age.map_or(known, |age| (age, Instant::now()));
@@ -195,24 +201,50 @@ async fn read_loop(feeds: &Feeds, feed: &Feed, parts: usize, age: Duration) {
             Err(error) => error,
         };
         match error {
-            LocalQueryError::Quarantined(_) => feed.watchers.lock().invalidate(),
+            LocalQueryError::Quarantined(_) => feed.update(Watchers::invalidate),
             LocalQueryError::Read(ReadError::Compacted { .. }) => {
                 if let Some(newest) = newest_revision(feeds, feed).await {
-                    feed.watchers.lock().skip_to(newest);
+                    feed.update(|watchers| watchers.skip_to(newest));
                 }
             }
-            LocalQueryError::Read(ReadError::Restoring) => feed.watchers.lock().close_all(&local_query_error(error)),
+            LocalQueryError::Read(ReadError::Restoring) => {
+                feed.update(|watchers| watchers.close_all(&local_query_error(error)))
+            }
             // Close the watches only if this node is not participating in the cluster. A replica that has moved is
             // found on another node.
             LocalQueryError::Read(ReadError::NoReplica(_))
                 if feeds.router.view().is_none_or(|view| view.blocked.is_some()) =>
             {
-                feed.watchers.lock().close_all(&local_query_error(error));
+                feed.update(|watchers| watchers.close_all(&local_query_error(error)));
             }
             _ => {}
         }
         sleep(RETRY_DELAY).await;
     }
+}
+
+/// Updates the state of a feed and its watches. Returns the revision after which to read, or `None` if the feed has no
+/// watches and must end.
+fn prepare_read(feeds: &Feeds, feed: &Feed, is_split: bool, is_stale: bool) -> Option<Revision> {
+    let mut running = feeds.running.lock();
+    feed.update(move |watchers| {
+        let is_unused = watchers.len() == 0;
+        if (is_unused || is_split) && !feed.is_outdated.swap(true, Ordering::Relaxed) {
+            running.remove(feed.filter.ranges());
+            watchers.wake_all();
+        }
+        drop(running);
+        if is_unused {
+            return None;
+        }
+        if feeds.router.is_excluded() {
+            // This node will receive no more changes. The error is retryable, so clients resume on another node.
+            watchers.close_all(&feeds.router.not_ready());
+        }
+        // An idle watch must not appear up to date when it is stale.
+        watchers.set_stale(is_stale);
+        Some(watchers.published())
+    })
 }
 
 /// Returns the highest revision among a feed's partitions, or `None` if one of them does not respond.
@@ -239,7 +271,7 @@ async fn read_index(feeds: &Feeds, feed: &Feed, after: Revision) -> Result<PageW
         if page.upto.key.is_none() {
             return Ok((page, age));
         }
-        feed.watchers.lock().leave_unbuffered(&page.changes);
+        feed.update(|watchers| watchers.leave_unbuffered(&page.changes));
         after = page.upto;
     }
 }
@@ -247,11 +279,10 @@ async fn read_index(feeds: &Feeds, feed: &Feed, after: Revision) -> Result<PageW
 /// Reads the items of the changes that any watch matches, and publishes them.
 async fn publish(feeds: &Feeds, feed: &Feed, share: &mut BufferShare, index: ChangesPage) {
     let (mut wanted, upto) = (index.changes, index.upto.revision);
-    let previous = {
-        let mut watchers = feed.watchers.lock();
+    let previous = feed.update(|watchers| {
         watchers.check_rebuild(index.rebuild);
         watchers.retain_matching(&mut wanted, upto)
-    };
+    });
 
     let (read, read_upto) = read_items(feeds, leading_revisions(&wanted), previous, share.capacity()).await;
     let unread = &wanted[wanted.partition_point(|change| change.revision <= read_upto)..];
@@ -309,4 +340,63 @@ async fn read_items(feeds: &Feeds, wanted: &[Change], previous: bool, capacity: 
     }
     read.retain(|change| change.revision <= after.last_complete_revision());
     (read, after.last_complete_revision())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::router::Authorized;
+    use crate::router::tests::TestNode;
+    use mareedb_config::Config;
+    use std::sync::{OnceLock, mpsc};
+    use std::task::Wake;
+
+    fn spec() -> Arc<WatchSpec> {
+        Arc::new(WatchSpec { filter: Authorized::internal(Filter::all()), values: true, previous: false })
+    }
+
+    fn new_feed() -> Arc<Feed> {
+        Arc::new(Feed { filter: Filter::all(), watchers: Mutex::default(), is_outdated: false.into() })
+    }
+
+    #[test]
+    fn watches_are_woken_after_the_lock_is_released() {
+        struct Probe(Arc<Feed>, OnceLock<bool>);
+        impl Wake for Probe {
+            fn wake(self: Arc<Self>) {
+                self.1.get_or_init(|| self.0.watchers.is_locked());
+            }
+        }
+        let feed = new_feed();
+        let probe = Arc::new(Probe(feed.clone(), OnceLock::new()));
+        let id = feed.watchers.lock().add(spec(), Revision(0), probe.clone().into());
+        feed.update(Watchers::invalidate);
+        assert_eq!(probe.1.get(), Some(&false));
+        feed.watchers.lock().remove(id);
+    }
+
+    #[tokio::test]
+    async fn a_shutdown_closes_a_watch_that_another_thread_is_adding() {
+        let node = TestNode::new(Config::default());
+        let (feeds, feed) = (node.services.watches.feeds.clone(), new_feed());
+        feed.watchers.lock().add(spec(), Revision(0), Waker::noop().clone());
+        let mut task = Box::pin(run(feeds.clone(), feed.clone(), 1, Duration::ZERO));
+        assert!(futures::poll!(task.as_mut()).is_pending());
+        let (sender, receiver) = mpsc::channel();
+        let adding = std::thread::spawn({
+            let feed = feed.clone();
+            // This is `Feeds::add`, interrupted after its check for a shutdown.
+            move || {
+                let _running = feeds.running.lock();
+                sender.send(()).unwrap();
+                std::thread::sleep(Duration::from_millis(50));
+                feed.watchers.lock().add(spec(), Revision(0), Waker::noop().clone())
+            }
+        });
+        receiver.recv().unwrap();
+        node.router.shutdown.stop();
+        task.await;
+        let id = adding.join().unwrap();
+        assert!(feed.watchers.lock().cursor(id).is_err());
+    }
 }

@@ -4,6 +4,7 @@
 
 mod buffer_budget;
 mod catch_up;
+mod encodings;
 mod feed;
 mod idle;
 mod index;
@@ -16,6 +17,7 @@ mod subscription;
 mod tests;
 mod watchers;
 
+pub(crate) use encodings::{Format, SharedChange};
 pub(crate) use feed::Feeds;
 pub(crate) use limits::Reservation;
 pub(crate) use subscription::{Batch, Subscription, UNBOUNDED};
@@ -23,13 +25,13 @@ pub(crate) use watchers::WatchSpec;
 
 use crate::auth::{Caller, ReadConsistency};
 use crate::router::{KeyRequest, Router};
-use crate::service::kv::convert::to_change;
 use crate::service::kv::{KvService, key_range};
 use bytes::Bytes;
 use feed::STALE_AFTER;
+use mareedb_api::rest::TextError;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::local_query::{Change, ChangeTypeFilter, ChangesQuery, Detail, Filter, Position};
+use mareedb_ipc::wire::stable::local_query::{ChangeTypeFilter, ChangesQuery, Detail, Filter, Position};
 use mareedb_planted::planted;
 use space::KeySpace;
 use std::pin::Pin;
@@ -125,6 +127,15 @@ fn filter(request: &v1::WatchRequest) -> Result<Filter, ApiError> {
     // Copied, because a slice would keep the whole request in memory for as long as the watch lasts.
     let copy = |(start, end): &(Bytes, Bytes)| (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
     Ok(Filter::new(ranges.iter().map(copy).collect(), only))
+}
+
+/// A [`v1::WatchResponse`] whose changes are shared with other watches. Send them only with [`Watch::encode`].
+pub(crate) struct Message {
+    pub(crate) revision: u64,
+    pub(crate) changes: Vec<Arc<SharedChange>>,
+    pub(crate) more: bool,
+    pub(crate) stale: bool,
+    pub(crate) cluster_id: String,
 }
 
 /// An open watch. Dropping it cancels the watch.
@@ -280,11 +291,11 @@ impl Watch {
     }
 
     /// Waits for the next message. No message follows an error.
-    pub(crate) async fn next(&mut self) -> Result<v1::WatchResponse, ApiError> {
+    pub(crate) async fn next(&mut self) -> Result<Message, ApiError> {
         if let Some(from) = self.first.take() {
             let is_stale = self.subscription.is_stale();
             let first = self.message(Vec::new(), &Position::after(from), is_stale);
-            return Ok(v1::WatchResponse { cluster_id: self.service.router.cluster_id(), ..first });
+            return Ok(Message { cluster_id: self.service.router.cluster_id(), ..first });
         }
         let progress_at = Instant::now() + self.progress;
         loop {
@@ -316,23 +327,26 @@ impl Watch {
         }
     }
 
-    /// Converts the watch into a stream of messages, which ends after the first error.
-    pub(crate) fn into_stream(self) -> impl futures::Stream<Item = Result<v1::WatchResponse, ApiError>> {
-        futures::stream::unfold(Some(self), async |watch| {
-            let mut watch = watch?;
-            let message = watch.next().await;
-            let continues = message.is_ok();
-            Some((message, continues.then_some(watch)))
-        })
+    /// Appends the data that this watch has requested of a change in one of its messages.
+    ///
+    /// # Errors
+    /// Fails, without appending anything, if the format needs text and the change contains other bytes.
+    pub(crate) fn encode(
+        &self,
+        change: &Arc<SharedChange>,
+        format: Format,
+        out: &mut Vec<u8>,
+    ) -> Result<(), TextError> {
+        self.service.feeds.encodings.append(change, self.subscription.spec(), format, out)
     }
 
-    fn message(&mut self, changes: Vec<Change>, cursor: &Position, is_stale: bool) -> v1::WatchResponse {
+    fn message(&mut self, changes: Vec<Arc<SharedChange>>, cursor: &Position, is_stale: bool) -> Message {
         planted!(WatchChangeDropped => let changes = changes.into_iter().take(1).collect());
         self.was_stale = is_stale;
-        v1::WatchResponse {
+        Message {
             revision: cursor.last_complete_revision().0,
             more: cursor.key.is_some(),
-            changes: changes.into_iter().map(to_change).collect(),
+            changes,
             stale: is_stale,
             cluster_id: String::new(),
         }

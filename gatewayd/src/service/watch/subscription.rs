@@ -2,7 +2,8 @@
 //! signals a waker instead of blocking, so that one task can serve thousands of watches.
 
 use super::MESSAGE_BYTES_TARGET;
-use super::catch_up::{CatchUpQueue, PageRequest};
+use super::catch_up::{CatchUpQueue, Page, PageRequest};
+use super::encodings::SharedChange;
 use super::feed::{Feed, Feeds, RETRY_DELAY, STALE_AFTER};
 use super::limits::Reservation;
 use super::watchers::{Next, WatchSpec};
@@ -11,7 +12,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture};
 use mareedb_api::ApiError;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::local_query::{Change, ChangesPage, Position};
+use mareedb_ipc::wire::stable::local_query::{Change, Position};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
@@ -26,7 +27,8 @@ const PAGE_SCALE_MAX: u32 = 32;
 
 /// Either complete revisions, possibly none, or part of one large revision.
 pub(crate) struct Batch {
-    pub(crate) changes: Vec<Change>,
+    /// The changes, which may include data that only other watches have requested.
+    pub(crate) changes: Vec<Arc<SharedChange>>,
     /// The position up to which all changes have been returned.
     pub(crate) cursor: Position,
 }
@@ -45,7 +47,7 @@ pub(crate) struct Subscription {
     spec: Arc<WatchSpec>,
     waker: Waker,
     /// The catch-up read in progress, or a wait for capacity, which yields no page.
-    pending: Option<BoxFuture<'static, Result<Option<ChangesPage>, ApiError>>>,
+    pending: Option<BoxFuture<'static, Result<Option<Page>, ApiError>>>,
     /// The time since which every read has had to wait for `pending`.
     waiting_since: Option<Instant>,
     /// The size of the next catch-up page, as a multiple of [`MESSAGE_BYTES_TARGET`]. A read costs as much as dozens of
@@ -60,7 +62,7 @@ impl Drop for Subscription {
 }
 
 /// Reads a catch-up page. If the page does not move the cursor, a delay precedes the next attempt.
-async fn read_page(feeds: &Arc<Feeds>, request: PageRequest) -> Result<ChangesPage, ApiError> {
+async fn read_page(feeds: &Arc<Feeds>, request: PageRequest) -> Result<Page, ApiError> {
     let after = request.after.clone();
     let page = CatchUpQueue::page(feeds, request).await?;
     if page.upto == after {
@@ -87,6 +89,11 @@ impl Subscription {
 
     pub(super) fn spec(&self) -> &WatchSpec {
         &self.spec
+    }
+
+    /// Copies a change of a [`Batch`], omitting the data that this watch did not request.
+    pub(crate) fn project(&self, change: &SharedChange) -> Change {
+        self.spec.project(change)
     }
 
     /// Returns whether this node may be out of date.
@@ -147,14 +154,18 @@ impl Subscription {
     /// Reads from the shared buffer, or starts to wait for a page or for capacity.
     fn read_buffer(&mut self, until: Revision, slots: Option<&Arc<Semaphore>>) -> Result<Option<Batch>, ApiError> {
         let feeds = &self.reservation.feeds;
-        let fits = |bytes| feeds.router.watch_bytes.has_capacity(bytes);
+        let fits = |bytes| feeds.router.watch_bytes.fits(bytes);
         let next = self.feed.watchers.lock().next(self.id, MESSAGE_BYTES_TARGET as usize, until, fits)?;
         self.pending = Some(match next {
             Next::Changes(changes, cursor) => {
                 self.page_scale = 1;
                 return Ok(Some(Batch { changes, cursor }));
             }
-            Next::NoCapacity => sleep(POLL_INTERVAL).map(|()| Ok(None)).boxed(),
+            Next::NoCapacity => {
+                // This visits every watch of the node, so it must not run under the feed's lock.
+                feeds.router.watch_bytes.evict_stalled();
+                sleep(POLL_INTERVAL).map(|()| Ok(None)).boxed()
+            }
             Next::Behind(after) => {
                 let (feeds, spec, slots) = (feeds.clone(), self.spec.clone(), slots.cloned());
                 let (scale, target_bytes) = (self.page_scale, self.page_scale * MESSAGE_BYTES_TARGET);
@@ -169,8 +180,8 @@ impl Subscription {
     }
 
     /// Returns whether there is capacity for a page. If not, starts to wait for it, and the page is read again later.
-    fn admit(&mut self, page: &ChangesPage) -> bool {
-        let bytes = page.changes.iter().map(Change::bytes).sum();
+    fn admit(&mut self, page: &Page) -> bool {
+        let bytes = page.changes.iter().map(|change| self.spec.bytes_of(change)).sum();
         let feeds = &self.reservation.feeds;
         let may_grow = bytes >= MESSAGE_BYTES_TARGET as usize && feeds.router.watch_bytes.is_mostly_free();
         self.page_scale = if may_grow { PAGE_SCALE_MAX.min(2 * self.page_scale) } else { 1 };
@@ -186,16 +197,17 @@ impl Subscription {
     }
 
     /// Moves the cursor to the end of a catch-up page, or to `until` if that is earlier.
-    fn accept(&self, page: ChangesPage, until: Revision) -> Result<Batch, ApiError> {
-        let ChangesPage { mut changes, mut upto, .. } = page;
+    fn accept(&self, page: Page, until: Revision) -> Result<Batch, ApiError> {
+        let Page { mut changes, mut upto } = page;
         // A shared page may report a fault of other partitions.
         let rebuild = Some(self.reservation.feeds.sources.lock().last_fault(&self.feed.filter));
-        let mut watchers = self.feed.watchers.lock();
-        if upto.revision > until {
-            changes.retain(|change| change.revision <= until);
-            upto = Position::after(until.max(watchers.cursor(self.id)?.last_complete_revision()));
-        }
-        watchers.advance(self.id, &upto, rebuild)?;
+        self.feed.update(|watchers| {
+            if upto.revision > until {
+                changes.retain(|change| change.revision <= until);
+                upto = Position::after(until.max(watchers.cursor(self.id)?.last_complete_revision()));
+            }
+            watchers.advance(self.id, &upto, rebuild)
+        })?;
         Ok(Batch { changes, cursor: upto })
     }
 
@@ -235,7 +247,7 @@ mod tests {
     use crate::router::tests::{TestNode, status_at};
     use mareedb_api::v1;
     use mareedb_config::Config;
-    use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
+    use mareedb_ipc::wire::stable::local_query::{ChangesPage, LocalQueryKind, LocalQueryResponse};
 
     #[tokio::test]
     async fn a_watch_is_stale_while_it_cannot_catch_up() {
@@ -264,7 +276,7 @@ mod tests {
         *watch.subscription.waiting_since.as_mut().unwrap() -= STALE_AFTER.saturating_sub(Duration::from_millis(100));
         assert_eq!(next(&mut watch).await, (1, true));
         assert!(!watch.subscription.is_stale(), "the watch's own timer should have woken it, not the feed");
-        watch.subscription.pending = Some(std::future::ready(Ok(Some(page))).boxed());
+        watch.subscription.pending = Some(std::future::ready(Ok(Some(page.into()))).boxed());
         assert_eq!(next(&mut watch).await, (9, false));
     }
 }

@@ -1,6 +1,7 @@
 //! The cursors of a feed's watches and their shared buffer of changes. This module performs no I/O.
 
 use super::RELIST_REMEDY;
+use super::encodings::SharedChange;
 use super::index::RangeIndex;
 use crate::router::Authorized;
 use mareedb_api::{ApiError, ErrorCode};
@@ -46,6 +47,14 @@ impl WatchSpec {
         }
         change
     }
+
+    /// Returns the size of [`Self::project`]'s result without copying the change.
+    pub(super) fn bytes_of(&self, change: &Change) -> usize {
+        let (previous, omitted) =
+            if self.previous { (change.previous.as_ref(), None) } else { (None, change.previous.as_ref()) };
+        let cleared = change.item.iter().chain(previous).filter(|_| !self.values).map(|item| item.value.len());
+        change.bytes() - omitted.map_or(0, |item| item.bytes()) - cleared.sum::<usize>()
+    }
 }
 
 struct Watcher {
@@ -90,7 +99,7 @@ fn open_watcher(all: &mut HashMap<u64, Watcher>, id: u64) -> Result<&mut Watcher
 /// The next action of a watch.
 pub(super) enum Next {
     /// Send these changes, which may be empty. The position is the new cursor.
-    Changes(Vec<Change>, Position),
+    Changes(Vec<Arc<SharedChange>>, Position),
     /// Read a catch-up page from this cursor.
     Behind(Position),
     /// Wait for capacity.
@@ -103,7 +112,7 @@ pub(super) struct Watchers {
     index: RangeIndex,
     next_id: u64,
     /// The changes that match at least one watch, in order.
-    buffer: VecDeque<Change>,
+    buffer: VecDeque<Arc<SharedChange>>,
     /// The sequence number of the first buffered change.
     first: u64,
     bytes: usize,
@@ -194,7 +203,7 @@ impl Watchers {
             watcher.pending = before.start.min(start)..before.end.max(end);
         });
         self.bytes += read.iter().map(Change::bytes).sum::<usize>();
-        self.buffer.extend(read);
+        self.buffer.extend(SharedChange::all(read));
         self.leave_unbuffered(unread);
         while self.bytes > capacity
             && let Some(oldest) = self.buffer.pop_front()
@@ -232,7 +241,7 @@ impl Watchers {
         }
     }
 
-    /// Returns the wakers that the caller must signal after [`Watchers::publish`].
+    /// Returns the wakers that the caller must signal once it has released the lock.
     pub(super) fn take_wakes(&mut self) -> Vec<Waker> {
         std::mem::take(&mut self.wakes)
     }
@@ -243,8 +252,8 @@ impl Watchers {
         for watcher in self.all.values_mut() {
             watcher.catch_up(self.published);
             watcher.unbuffered = watcher.unbuffered.max(revision);
-            watcher.waker.wake_by_ref();
         }
+        self.wake_all();
         (self.matched, self.published) = (self.matched.max(revision), self.published.max(revision));
     }
 
@@ -252,8 +261,8 @@ impl Watchers {
     pub(super) fn close_all(&mut self, error: &ApiError) {
         for watcher in self.all.values_mut() {
             watcher.error.get_or_insert_with(|| Box::new(error.clone()));
-            watcher.waker.wake_by_ref();
         }
+        self.wake_all();
     }
 
     /// Closes all watches so that their clients list the keys again, because a faulty replica may have reported changes
@@ -279,8 +288,8 @@ impl Watchers {
         }
     }
 
-    pub(super) fn wake_all(&self) {
-        self.all.values().for_each(|watcher| watcher.waker.wake_by_ref());
+    pub(super) fn wake_all(&mut self) {
+        self.wakes.extend(self.all.values().map(|watcher| watcher.waker.clone()));
     }
 
     /// Whether a watch is idle, in which case it is woken when it has work.
@@ -339,7 +348,7 @@ impl Watchers {
         if watcher.is_behind() {
             return Ok(Next::Behind(watcher.cursor.clone()));
         }
-        let (mut changes, mut bytes, mut end) = (Vec::<Change>::new(), 0, None);
+        let (mut changes, mut bytes, mut end) = (Vec::<Arc<SharedChange>>::new(), 0, None);
         // The start of the last revision in `changes`: its index there, its buffer sequence number, and the bytes
         // before it.
         let mut last_start = (0, 0, 0);
@@ -350,9 +359,9 @@ impl Watchers {
             {
                 continue;
             }
-            let (change, last) = (watcher.spec.project(change), changes.last());
+            let (change_bytes, last) = (watcher.spec.bytes_of(change), changes.last());
             let before = Position::after(Revision(change.revision.0 - 1));
-            let is_full = bytes + change.bytes() > MESSAGE_BYTES_MAX;
+            let is_full = bytes + change_bytes > MESSAGE_BYTES_MAX;
             match last {
                 _ if change.revision > until => end = Some((before, number)),
                 Some(last) if last.revision != change.revision && (is_full || bytes >= enough_bytes) => {
@@ -371,8 +380,8 @@ impl Watchers {
             if end.is_some() {
                 break;
             }
-            bytes += change.bytes();
-            changes.push(change);
+            bytes += change_bytes;
+            changes.push(change.clone());
         }
         if !changes.is_empty() && !fits(bytes) {
             return Ok(Next::NoCapacity);

@@ -6,7 +6,7 @@
 use super::EtcdService;
 use super::create::{Activity, Watch};
 use crate::service::etcd::convert::key_value;
-use crate::service::watch::Batch;
+use crate::service::watch::{Batch, SharedChange};
 use mareedb_api::{ApiError, ErrorCode, etcd as pb};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::etcd::RESPONSE_BYTES_MAX;
@@ -53,7 +53,8 @@ fn encoded_len(events: &[pb::Event]) -> usize {
 }
 
 impl Watch {
-    fn event(&self, Change { revision, key, kind, item, previous, .. }: Change) -> pb::Event {
+    fn event(&self, change: &SharedChange) -> pb::Event {
+        let Change { revision, key, kind, item, previous, .. } = self.subscription.project(change);
         let deleted = || pb::KeyValue { key, mod_revision: revision.0.cast_signed(), ..Default::default() };
         pb::Event {
             r#type: if kind.is_deletion { EventType::Delete } else { EventType::Put }.into(),
@@ -79,7 +80,7 @@ impl Watch {
             let upto = Position::after(cursor.revision.min(until).max(self.from));
             // A watch that starts in the future has no progress to report yet.
             let has_started = upto.revision > self.from || self.from <= service.reported.revision();
-            let events = changes.into_iter().map(|it| self.event(it)).collect();
+            let events = changes.iter().map(|it| self.event(it)).collect();
             return Ok(has_started.then_some(Message { events, upto, part: Part::WHOLE }));
         }
         // Thousands of streams may have to wait for their turn, so they hold nothing until then. ETCD-5: the revision
@@ -133,7 +134,7 @@ impl Watch {
         while changes.is_empty() && upto.last_complete_revision() < revision {
             Batch { changes, cursor: upto } = self.subscription.reread(upto, revision).await?;
         }
-        let events = changes.into_iter().map(|change| self.event(change)).collect();
+        let events = changes.iter().map(|change| self.event(change)).collect();
         Ok(Message { events, upto: Position { revision, ..upto }, part: Part::WHOLE })
     }
 

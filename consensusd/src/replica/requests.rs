@@ -490,7 +490,7 @@ mod tests {
         };
         let complete = replica.serve(sender(), chunk_request(1, 1, Some(newer_snapshot_finish())));
         let another = replica.serve(sender(), chunk_request(2, 0, None));
-        let (complete, another, ()) = futures::future::join3(complete, another, written).await;
+        let (complete, another, ()) = Box::pin(futures::future::join3(complete, another, written)).await;
         assert!(matches!(complete, Ok(Response::Installed(_))), "{complete:?}");
         assert!(matches!(another, Ok(Response::Accepted)), "{another:?}");
         assert_eq!(replica.status().stopped, None);

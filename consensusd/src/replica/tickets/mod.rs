@@ -114,7 +114,7 @@ impl Shared {
                 rt::sleep(RETRY_DELAY).await;
             }
         };
-        rt::timeout(timeout, attempts).await.unwrap_or(Err(ConsensusError::NoQuorum))
+        rt::timeout(timeout, Box::pin(attempts)).await.unwrap_or(Err(ConsensusError::NoQuorum))
     }
 }
 

@@ -89,7 +89,8 @@ pub(crate) async fn query_other_members(
     router: &Router,
     request: v1::VitalsRequest,
 ) -> Vec<(String, Option<v1::VitalsResponse>)> {
-    let Some(view) = router.view() else {
+    // Just after consensusd has restarted, the view lists only the initial members.
+    let Some(view) = router.calls().last_complete_view().or_else(|| router.view()) else {
         return Vec::new();
     };
     let others = view.members.iter().filter(|member| Some(member.id) != view.me.id);

@@ -64,6 +64,8 @@ pub struct Server {
     /// Additional files and directories that sandboxed daemons may read, for example for a preloaded library. Since
     /// 0.2.
     pub sandbox_reads: Vec<String>,
+    /// Number of threads that serve clients. 0 selects it from the [available cores and limits](threads.md). Since 0.4.
+    pub gateway_workers: u32,
 }
 impl Default for Server {
     fn default() -> Self {
@@ -79,6 +81,7 @@ impl Default for Server {
             show_keys: true,
             sandbox: true,
             sandbox_reads: Vec::new(),
+            gateway_workers: 0,
         }
     }
 }
@@ -183,8 +186,8 @@ pub struct Storage {
     /// Number of storage shards, each with its own log. Must be 0 or 1, because in this version all partitions of a
     /// node share one shard.
     pub shards: u32,
-    /// Number of storage readers. Each reader serves all groups, and keeps serving short reads while up to three long
-    /// reads are running.
+    /// Number of storage readers, which is raised to the number of gateway workers. Each reader serves all groups, and
+    /// keeps serving short reads while up to three long reads are running.
     pub readers: u32,
     /// Size of a log segment. Segments are preallocated and recycled.
     pub segment_bytes: u64,
@@ -268,7 +271,7 @@ impl Default for Storage {
 pub struct Ipc {
     /// Size of each ring of the log channel between consensusd and a storage shard.
     pub log_ring_bytes: u64,
-    /// Size of each ring of the client channel between gatewayd and consensusd.
+    /// Size of each ring of the client channels between gatewayd's threads and consensusd.
     pub client_ring_bytes: u64,
     /// Size of each ring of the peer channel between gatewayd and consensusd.
     pub peer_ring_bytes: u64,

@@ -78,6 +78,8 @@ fn check_server(server: &Server, findings: &mut Findings) {
         }
     }
     check_range(findings, "server.hang_limit_ms", server.hang_limit_ms, 200, 600_000);
+    let workers_max = u64::from(crate::bounds::GATEWAY_WORKERS_MAX);
+    check_range(findings, "server.gateway_workers", u64::from(server.gateway_workers), 0, workers_max);
     check_range(findings, "server.stop_limit_ms", server.stop_limit_ms, 100, 600_000);
     check_range(findings, "server.drain_ms", server.drain_ms, 0, 600_000);
     for origin in &server.origins {

@@ -14,47 +14,60 @@ use mareedb_ipc::{Outbox, PushError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Sends replies and announcements to gatewayd over the client channel.
+/// Sends replies and announcements to gatewayd. A reply returns on the link of its call. Link 0 is the client channel,
+/// and the others belong to gatewayd's workers.
 pub struct GatewayReplies {
+    links: Vec<Link>,
+}
+
+struct Link {
     outbox: Arc<Outbox>,
-    /// The current run of gatewayd, incremented on each `Hello`.
+    /// The current run of gatewayd, incremented on each `Hello` on this link.
     run: AtomicU64,
 }
 
-/// Identifies a call by its number and the run of gatewayd that made it.
+/// Identifies a call by its link, its number and the run of gatewayd that made it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call {
+    link: usize,
     number: u64,
     run: u64,
 }
 
 impl GatewayReplies {
-    /// Creates a sender that queues replies in `outbox`.
-    pub fn new(outbox: Arc<Outbox>) -> Arc<GatewayReplies> {
-        Arc::new(GatewayReplies { outbox, run: AtomicU64::new(0) })
+    /// Creates a sender that queues replies in one outbox per link.
+    pub fn new(outboxes: impl IntoIterator<Item = Arc<Outbox>>) -> Arc<GatewayReplies> {
+        let links = outboxes.into_iter().map(|outbox| Link { outbox, run: AtomicU64::new(0) });
+        Arc::new(GatewayReplies { links: links.collect() })
     }
 
-    /// Records that gatewayd has started, and drops all messages queued for its previous run.
-    pub fn gateway_started(&self) {
-        self.run.fetch_add(1, Ordering::Relaxed);
-        self.outbox.clear();
+    /// Records that gatewayd has attached to a link, and drops the messages queued there for its previous run.
+    pub fn gateway_started(&self, link: usize) {
+        self.links[link].run.fetch_add(1, Ordering::Relaxed);
+        self.links[link].outbox.clear();
     }
 
-    /// Tags a call number with the current run of gatewayd.
-    pub fn call(&self, number: u64) -> Call {
-        Call { number, run: self.run.load(Ordering::Relaxed) }
+    /// Tags a call number with its link and the current run of gatewayd.
+    pub fn call(&self, link: usize, number: u64) -> Call {
+        Call { link, number, run: self.links[link].run.load(Ordering::Relaxed) }
     }
 
     /// Sends a message that is not a reply to a call.
     pub fn send(&self, message: &FromConsensus) {
-        if let Err(error) = self.outbox.push(message) {
+        self.send_on(0, message);
+    }
+
+    /// Like [`GatewayReplies::send`], but on any link.
+    pub fn send_on(&self, link: usize, message: &FromConsensus) {
+        if let Err(error) = self.links[link].outbox.push(message) {
             tracing::error!(%error, "dropped a message to gatewayd");
         }
     }
 
     fn send_reply(&self, call: Call, message: &FromConsensus) -> Result<(), PushError> {
-        if call.run == self.run.load(Ordering::Relaxed) {
-            return self.outbox.push(message);
+        let link = &self.links[call.link];
+        if call.run == link.run.load(Ordering::Relaxed) {
+            return link.outbox.push(message);
         }
         Ok(())
     }
@@ -126,12 +139,12 @@ mod tests {
         let mut consensus = node.attach(Role::Consensus);
         let mut sender = consensus.sender(Role::Gateway, Channel::Client);
         let outbox = Outbox::for_sender(&sender, || {});
-        let replies = GatewayReplies::new(outbox.clone());
-        let (before, waiting) = (replies.call(7), replies.call(8));
+        let replies = GatewayReplies::new([outbox.clone()]);
+        let (before, waiting) = (replies.call(0, 7), replies.call(0, 8));
         replies.read_index(waiting, Ok(1));
-        replies.gateway_started();
+        replies.gateway_started(0);
         replies.read_index(before, Ok(1));
-        replies.read_index(replies.call(7), Ok(2));
+        replies.read_index(replies.call(0, 7), Ok(2));
         outbox.flush(&mut sender).unwrap();
         let mut gateway = node.attach(Role::Gateway);
         let mut receiver = gateway.receiver(Role::Consensus, Channel::Client);

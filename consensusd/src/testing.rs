@@ -158,7 +158,7 @@ impl Follower {
         let to_peers = consensus.sender(Role::Gateway, Channel::Peer);
         let outbox = Outbox::for_sender(&to_peers, || {});
         let to_client = consensus.sender(Role::Gateway, Channel::Client);
-        let replies = GatewayReplies::new(Outbox::for_sender(&to_client, || {}));
+        let replies = GatewayReplies::new([Outbox::for_sender(&to_client, || {})]);
         let limit = CommandLimit::new(1 << 20, 1 << 20);
         let rpc = PeerRpc::new(outbox.clone(), outbox.clone(), limit);
         let storaged: Arc<Mutex<MockStoraged>> = Arc::default();

@@ -23,37 +23,30 @@ pub mod telemetry;
 mod text;
 pub mod tls;
 mod view;
+pub mod workers;
 
 use console::Console;
-use daemons::{Calls, Channels, Pump, StatusPages};
+use daemons::{Pump, StatusPages, TICK};
 use discovery::{Discovery, SearchContext};
 use etcd::EtcdApi;
+use futures::FutureExt;
 use futures::future::OptionFuture;
 use mareedb_config::Config;
 use mareedb_ipc::once::Sessions;
-use mareedb_ipc::{
-    Cell, Channel, DaemonError, Doorbell, ExitCode, Gauge, Inheritance, Outbox, Role, Sender, StatusPageWriter, Waiter,
-};
-use peer::Peers;
+use mareedb_ipc::{Cell, DaemonError, Doorbell, ExitCode, Gauge, Inheritance, Role, StatusPageWriter};
 use router::Router;
 use server::middleware::{Api, Gate};
 use server::{ServerContext, admin_socket, serve};
 use service::{Services, security};
 use stats::NodeStats;
+use std::convert::Infallible;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
-
-/// Maximum time between iterations of the main loop, and therefore between heartbeats.
-const TICK: Duration = Duration::from_millis(40);
-/// Interval at which expired calls are dropped.
-const EXPIRY_INTERVAL_US: u64 = 250_000;
+use workers::{Progress, Workers};
 
 fn listener(fd: OwnedFd) -> Result<TcpListener, DaemonError> {
     let listener = std::net::TcpListener::from(fd);
@@ -73,37 +66,24 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
         .ok_or_else(|| DaemonError::Failed(ExitCode::Internal, "no listening sockets were inherited".into()))?;
     let (rest, grpc) = (listener(listeners.rest)?, listener(listeners.grpc)?);
     let etcd = listeners.etcd.map(listener).transpose()?;
-    let wake = Arc::new(Notify::new());
-    let mut reader_channels = Vec::new();
-    for number in 0..inheritance.topology().readers {
-        let channel = Channel::Read(number);
-        reader_channels
-            .push((inheritance.sender(Role::Storage, channel), inheritance.receiver(Role::Storage, channel)));
+    let (pump, worker_pumps) = Pump::attach(&mut inheritance);
+    let mut workers = Workers::on_this_thread();
+    for pump in worker_pumps {
+        let doorbell = inheritance.doorbell(pump.waiter());
+        let work = move |progress| worker_loop(pump, doorbell, progress).map(|Err(error)| error);
+        workers.add(work).await.map_err(workers::start_failed)?;
     }
-    let channels = Channels {
-        to_client: inheritance.sender(Role::Consensus, Channel::Client),
-        from_client: inheritance.receiver(Role::Consensus, Channel::Client),
-        to_peer: inheritance.sender(Role::Consensus, Channel::Peer),
-        from_peer: inheritance.receiver(Role::Consensus, Channel::Peer),
-        to_bulk: inheritance.sender(Role::Consensus, Channel::Bulk),
-        from_bulk: inheritance.receiver(Role::Consensus, Channel::Bulk),
-        readers: reader_channels,
-    };
-    let outbox = |sender: &Sender| {
-        let wake = wake.clone();
-        Outbox::for_sender(sender, move || wake.notify_one())
-    };
-    let (client, peer, bulk) = (outbox(&channels.to_client), outbox(&channels.to_peer), outbox(&channels.to_bulk));
-    let readers: Vec<_> = channels.readers.iter().map(|(sender, _)| outbox(sender)).collect();
-    let calls = Calls::new(client.clone(), readers.clone());
-    let peers = Peers::new(inheritance.start(), peer.clone(), bulk.clone());
+    let (calls, peers, workers) = (pump.calls.clone(), pump.peers.clone(), Arc::new(workers));
+    peers.workers.get_or_init(|| workers.clone());
+    // The background tasks that are spawned from here on run on the first worker.
+    let on_first_worker = workers.first().enter();
     let router = Router::new(calls.clone(), peers.clone(), Sessions::new(), config);
     security::start(router.clone())?;
-    tokio::spawn(router.clone().follow_policy());
     let status_page = inheritance.status_page();
     router.pauses.count_from(status_page.reader().get(Gauge::AwakeUs));
     #[cfg(feature = "faults")]
     router.pauses.ignore_by_file_in(&router.config.server.data_dir);
+    tokio::spawn(router.clone().follow_policy());
     let status_pages = Arc::new(StatusPages {
         supervisor: inheritance.peer_status_page(Role::Supervisor),
         storage: inheritance.peer_status_page(Role::Storage),
@@ -124,13 +104,13 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
         stats.clone(),
         status_page.clone(),
     );
-    let search = SearchContext { discovery, peers: peers.clone(), calls: calls.clone(), config: router.config.clone() };
-    let pump = Pump { channels, calls, peers: peers.clone(), client, peer, bulk, readers };
+    let search = SearchContext { discovery, peers: peers.clone(), calls, config: router.config.clone() };
     let (stop, stopping) = tokio::sync::watch::channel(false);
     let context = ServerContext {
         router: router.clone(),
         kv: services.kv.clone(),
         peers,
+        workers: workers.clone(),
         stop: stopping,
         blocked: server::watch_blocked(&router),
         clients: Arc::default(),
@@ -157,46 +137,49 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
     let diagnosing = console.run(context.stop.clone());
     services.spawn_tasks();
     tokio::spawn(router.clone().measure_age());
-    let serving = tokio::spawn(async move {
-        tokio::join!(
-            sampling,
-            diagnosing,
-            admin_socket::serve(context, status_pages, [rest_gate, grpc_gate]),
-            rest,
-            grpc,
-            etcd,
-            searching,
-        );
-    });
-    let doorbell = inheritance.doorbell(Waiter::Gateway);
+    let administering = admin_socket::serve(context, status_pages, [rest_gate, grpc_gate]);
+    let background = tokio::spawn(async move { tokio::join!(sampling, diagnosing, administering, searching) });
+    drop(on_first_worker);
+    let serving = tokio::spawn(async move { drop(tokio::join!(background, rest, grpc, etcd)) });
+    let doorbell = inheritance.doorbell(pump.waiter());
     inheritance.ring_all_doorbells();
-    let result = main_loop(pump, doorbell, &wake, &router, &status_page, stop, serving).await;
+    let result = main_loop(pump, doorbell, &workers, &router, &status_page, stop, serving).await;
+    workers.stop();
     router.audit.flush_aggregates();
     result
 }
 
-/// Moves messages, publishes heartbeats and handles signals. Returns once all connections have closed at shutdown.
+/// Moves a worker's messages until a ring is corrupt.
+async fn worker_loop(mut pump: Pump, doorbell: Doorbell, progress: Progress) -> Result<Infallible, DaemonError> {
+    let wake_ups = pump.start(doorbell).map_err(DaemonError::with(ExitCode::Failed))?;
+    loop {
+        progress.record(pump.check_time());
+        match pump.turn()? {
+            true => wake_ups.next().await.map_err(DaemonError::with(ExitCode::Failed))?,
+            false => tokio::task::yield_now().await,
+        }
+    }
+}
+
+/// Moves the peers' messages, publishes heartbeats and handles signals. Returns once all connections have closed at
+/// shutdown.
 async fn main_loop(
     mut pump: Pump,
     doorbell: Doorbell,
-    wake: &Notify,
+    workers: &Workers,
     router: &Router,
     status_page: &StatusPageWriter,
     stop: tokio::sync::watch::Sender<bool>,
     mut serving: tokio::task::JoinHandle<()>,
 ) -> Result<(), DaemonError> {
-    // SAFETY: the doorbell owns its descriptor and neither replaces nor closes it while `AsyncFd` owns the doorbell.
-    let doorbell = unsafe { AsyncFd::register_with_interest(doorbell, Interest::READABLE) }
-        .map_err(DaemonError::with(ExitCode::Failed))?;
+    let wake_ups = pump.start(doorbell).map_err(DaemonError::with(ExitCode::Failed))?;
     let mut terminate = signal(SignalKind::terminate()).map_err(DaemonError::with(ExitCode::Failed))?;
     let mut drain_signal = signal(SignalKind::user_defined1()).map_err(DaemonError::with(ExitCode::Failed))?;
-    pump.send_hello();
     let drain = Duration::from_millis(router.config.server.drain_ms);
     let mut drain_deadline = None;
     let mut is_drained = false;
     let (mut leaders, mut last_view) = (0, None);
     let mut last_reason = None;
-    let mut next_expiry_us = 0;
     loop {
         let view = router.view();
         if view.as_ref().map(Arc::as_ptr) != last_view.as_ref().map(Arc::as_ptr) {
@@ -206,12 +189,10 @@ async fn main_loop(
                 router.admission.reset_latencies();
             }
         }
-        status_page.heartbeat();
-        let awake_us = router.pauses.check();
-        if awake_us >= next_expiry_us {
-            pump.calls.drop_expired();
-            next_expiry_us = awake_us + EXPIRY_INTERVAL_US;
+        if workers.have_run_within(2 * TICK)? {
+            status_page.heartbeat();
         }
+        let awake_us = pump.check_time();
         // ONCE-2: connections that arrive after the stop are queued for the next gatewayd, which measures their wait
         // from this timestamp.
         if !*stop.borrow() {
@@ -230,13 +211,7 @@ async fn main_loop(
             continue;
         }
         tokio::select! {
-            ready = doorbell.readable() => {
-                // The registration is edge-triggered, so the doorbell need not be drained.
-                ready.map_err(DaemonError::with(ExitCode::Failed))?.clear_ready();
-            }
-            () = wake.notified() => {}
-            // The timer restarts on every iteration, whatever triggered it.
-            () = tokio::time::sleep(TICK) => {}
+            woken = wake_ups.next() => woken.map_err(DaemonError::with(ExitCode::Failed))?,
             // Start draining. SIGTERM follows once the status page shows that the drain is complete.
             _ = drain_signal.recv() => {
                 let drain = if router.shutdown.start_drain() { drain } else { Duration::ZERO };

@@ -232,7 +232,7 @@ fn manifest() -> Manifest {
 }
 
 fn memory() -> NodeMemory {
-    let topology = Topology { shards: 2, readers: 2, sizes: RingSizes::uniform(CAPACITY) };
+    let topology = Topology { shards: 2, readers: 2, workers: 0, sizes: RingSizes::uniform(CAPACITY) };
     NodeMemory::create(topology, "{}", RandomId::generate()).unwrap()
 }
 

@@ -413,7 +413,7 @@ fn take_rings(
         let sends = link.from == role;
         let other = if sends { link.to } else { link.from };
         let doorbell = ringers
-            .get(&link.waiter_of(other))
+            .get(&manifest.topology.waiter_of(other, link.channel))
             .cloned()
             .ok_or_else(|| InheritError::Malformed(format!("no doorbell for ring {link}")))?;
         if sends {

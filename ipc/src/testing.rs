@@ -38,7 +38,10 @@ impl NodeInProcess {
 
     /// Creates a node with one shard, one reader and small rings.
     pub fn small(config_json: &str) -> NodeInProcess {
-        NodeInProcess::new(Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(1 << 20) }, config_json)
+        NodeInProcess::new(
+            Topology { shards: 1, readers: 1, workers: 0, sizes: RingSizes::uniform(1 << 20) },
+            config_json,
+        )
     }
 
     /// Attaches as a daemon. Drop the resources from any earlier attach of the same role first.

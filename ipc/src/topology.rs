@@ -39,8 +39,10 @@ impl fmt::Display for Role {
 pub enum Channel {
     /// Log operations and requests for one storage shard, as a single ordered stream.
     Log(u16),
-    /// Proposals, read index requests and the cluster view.
+    /// Calls from gatewayd's main thread, and the cluster view.
     Client,
+    /// The proposals and read index requests of one of gatewayd's workers.
+    Worker(u16),
     /// Latency-sensitive peer frames, such as votes and heartbeats.
     Peer,
     /// Appends and snapshots exchanged with peers.
@@ -53,6 +55,7 @@ impl fmt::Display for Channel {
         match self {
             Channel::Log(shard) => write!(f, "log-{shard}"),
             Channel::Client => f.write_str("client"),
+            Channel::Worker(worker) => write!(f, "client-{worker}"),
             Channel::Peer => f.write_str("peer"),
             Channel::Bulk => f.write_str("bulk"),
             Channel::Read(reader) => write!(f, "read-{reader}"),
@@ -63,8 +66,10 @@ impl fmt::Display for Channel {
 /// A thread that sleeps on its own doorbell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Waiter {
-    /// gatewayd's event loop.
+    /// gatewayd's main thread.
     Gateway,
+    /// One of gatewayd's workers.
+    Worker(u16),
     /// consensusd's event loop.
     Consensus,
     /// A shard's main loop.
@@ -76,7 +81,7 @@ impl Waiter {
     /// Returns the process that the thread belongs to.
     pub fn role(self) -> Role {
         match self {
-            Waiter::Gateway => Role::Gateway,
+            Waiter::Gateway | Waiter::Worker(_) => Role::Gateway,
             Waiter::Consensus => Role::Consensus,
             Waiter::Shard(_) | Waiter::Reader(_) => Role::Storage,
         }
@@ -93,17 +98,6 @@ pub struct LinkId {
     /// The channel that the ring belongs to.
     pub channel: Channel,
 }
-impl LinkId {
-    /// Returns the thread that waits on `role`'s end of the ring.
-    pub(crate) fn waiter_of(self, role: Role) -> Waiter {
-        match (role, self.channel) {
-            (Role::Gateway, _) => Waiter::Gateway,
-            (Role::Storage, Channel::Read(reader)) => Waiter::Reader(reader),
-            (Role::Storage, Channel::Log(shard)) => Waiter::Shard(shard),
-            _ => Waiter::Consensus,
-        }
-    }
-}
 impl fmt::Display for LinkId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} -> {} ({})", self.from, self.to, self.channel)
@@ -116,7 +110,7 @@ impl fmt::Display for LinkId {
 pub struct RingSizes {
     /// Ring capacity for [`Channel::Log`].
     pub log: u64,
-    /// Ring capacity for [`Channel::Client`].
+    /// Ring capacity for [`Channel::Client`] and [`Channel::Worker`].
     pub client: u64,
     /// Ring capacity for [`Channel::Peer`].
     pub peer: u64,
@@ -141,6 +135,9 @@ pub struct Topology {
     pub shards: u16,
     /// Number of reader threads in storaged.
     pub readers: u16,
+    /// Number of gatewayd's workers, among which the readers are divided. If there is none, as in the simulation, the
+    /// main thread has all rings.
+    pub workers: u16,
     /// The ring capacity of each channel.
     pub sizes: RingSizes,
 }
@@ -163,7 +160,8 @@ impl Topology {
         for shard in 0..self.shards {
             both(Role::Consensus, Role::Storage, Channel::Log(shard));
         }
-        for channel in [Channel::Client, Channel::Peer, Channel::Bulk] {
+        let workers = (0..self.workers).map(Channel::Worker);
+        for channel in [Channel::Client, Channel::Peer, Channel::Bulk].into_iter().chain(workers) {
             both(Role::Gateway, Role::Consensus, channel);
         }
         for reader in 0..self.readers {
@@ -177,14 +175,27 @@ impl Topology {
         let mut waiters = vec![Waiter::Gateway, Waiter::Consensus];
         waiters.extend((0..self.shards).map(Waiter::Shard));
         waiters.extend((0..self.readers).map(Waiter::Reader));
+        waiters.extend((0..self.workers).map(Waiter::Worker));
         waiters
+    }
+
+    /// Returns the thread that waits on `role`'s end of a channel.
+    pub fn waiter_of(&self, role: Role, channel: Channel) -> Waiter {
+        match (role, channel) {
+            (Role::Gateway, Channel::Worker(worker)) => Waiter::Worker(worker),
+            (Role::Gateway, Channel::Read(reader)) if self.workers > 0 => Waiter::Worker(reader % self.workers),
+            (Role::Gateway, _) => Waiter::Gateway,
+            (Role::Storage, Channel::Read(reader)) => Waiter::Reader(reader),
+            (Role::Storage, Channel::Log(shard)) => Waiter::Shard(shard),
+            _ => Waiter::Consensus,
+        }
     }
 
     /// Returns the capacity in bytes of each ring of a channel.
     pub fn capacity(&self, channel: Channel) -> u64 {
         match channel {
             Channel::Log(_) => self.sizes.log,
-            Channel::Client => self.sizes.client,
+            Channel::Client | Channel::Worker(_) => self.sizes.client,
             Channel::Peer => self.sizes.peer,
             Channel::Bulk => self.sizes.bulk,
             Channel::Read(_) => self.sizes.read,
@@ -201,6 +212,9 @@ impl Topology {
                 "{} shards and {} readers are configured, but a node supports at most {SHARDS_MAX} of each",
                 self.shards, self.readers
             ));
+        }
+        if self.workers > self.readers {
+            return Some("each worker needs a reader".into());
         }
         self.links().into_iter().find_map(|link| {
             let bytes = self.capacity(link.channel);

@@ -275,7 +275,7 @@ impl Drop for Process {
 }
 
 fn topology() -> Topology {
-    Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(RING_BYTES) }
+    Topology { shards: 1, readers: 1, workers: 0, sizes: RingSizes::uniform(RING_BYTES) }
 }
 
 /// Waits until the consumer has advanced past `position`.

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 fn tiny() -> NodeInProcess {
-    NodeInProcess::new(Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(4096) }, "{}")
+    NodeInProcess::new(Topology { shards: 1, readers: 1, workers: 0, sizes: RingSizes::uniform(4096) }, "{}")
 }
 
 fn sender(node: &NodeInProcess) -> Sender {

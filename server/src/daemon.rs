@@ -98,11 +98,10 @@ fn dispatch(role: Role, inheritance: Inheritance, config: Config) -> ExitCode {
     }
 }
 
-/// Number of tasks that run before the daemon's main loop gets a turn to send heartbeats and move messages. A single
-/// task can take milliseconds, for example to write a large response.
+/// Number of tasks that run before the daemon's main loop gets a turn to send heartbeats and move messages.
 const EVENT_INTERVAL: u32 = 32;
 
-/// Runs a daemon on a single-threaded runtime.
+/// Runs a daemon's main thread on a single-threaded runtime.
 fn block_on(status_page: &StatusPageWriter, daemon: impl Future<Output = Result<(), DaemonError>>) -> ExitCode {
     let result = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -218,7 +217,7 @@ mod tests {
     const CHILD: &str = "MAREEDB_TEST_PANIC";
 
     fn memory() -> NodeMemory {
-        let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(1 << 16) };
+        let topology = Topology { shards: 1, readers: 1, workers: 0, sizes: RingSizes::uniform(1 << 16) };
         NodeMemory::create(topology, "{}", RandomId::generate()).unwrap()
     }
 

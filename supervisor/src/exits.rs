@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn a_failed_disk_decides_the_nodes_exit_code() {
-        let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(1 << 16) };
+        let topology = Topology { shards: 1, readers: 1, workers: 0, sizes: RingSizes::uniform(1 << 16) };
         let memory = NodeMemory::create(topology, "{}", RandomId::generate()).unwrap();
         let status_pages = [Role::Gateway, Role::Supervisor].map(|role| memory.status_page_reader(role));
         let exit_code = |decided| final_code(decided, status_pages.iter());

@@ -32,6 +32,7 @@ mod retry;
 mod slot;
 mod threads;
 mod users_marker;
+mod workers;
 
 use mareedb_config::{ADMIN_SOCKET, Config, bounds};
 use mareedb_ipc::wire::RandomId;
@@ -51,6 +52,8 @@ pub struct Options {
     pub version: String,
     /// The node's name, if `cluster.node_id` is not set.
     pub default_name: Option<String>,
+    /// The number of cores that the node may use, given its affinity and CPU quota.
+    pub cores: usize,
     /// The restart policy; its `stop_limit_ms` is taken from the configuration.
     pub policy: restart_policy::RestartPolicy,
     /// Interval at which the status pages are polled.
@@ -74,6 +77,7 @@ impl Default for Options {
             start_limit_ms: 60_000,
             wait_limit_ms: 5000,
             default_name: None,
+            cores: std::thread::available_parallelism().map_or(1, usize::from),
             reload: None,
             for_gateway: Vec::new(),
         }
@@ -118,7 +122,8 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     let signals = signals::Signals::install().map_err(|error| internal("cannot set up signal handling", &error))?;
     let mut notifier = notify::Notifier::from_env();
     notifier.status("starting: checking the system, locking the data directory, binding ports");
-    let mut topology = topology_of(config);
+    let workers = workers::resolve(config, options.cores);
+    let mut topology = topology_of(config, workers);
     let log_io = os_checks::choose_log_io(config, topology.shards)?;
     if let Some(reason) = &log_io.io_uring_unusable {
         tracing::warn!(
@@ -159,6 +164,7 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     address::save(config, &address);
     inherited.server.advertise_addr = Some(address.clone());
     inherited.storage.io = log_io.io;
+    inherited.server.gateway_workers = workers;
     inherited.limits.memory_bytes = memory::resolve(config.limits.memory_bytes, memory::limit());
     if let Some(limit) = memory::shrink_caches(&mut inherited.storage, inherited.limits.memory_bytes) {
         topology.sizes.may_retain_memory = false;
@@ -226,13 +232,14 @@ const _: () = assert!(
     "every configurable ring size must be supported"
 );
 
-/// Returns the node's shard count, reader count and ring sizes.
-fn topology_of(config: &Config) -> Topology {
+/// Returns the node's thread counts and ring sizes.
+fn topology_of(config: &Config, workers: u32) -> Topology {
     let count = |n: u32| u16::try_from(n.max(1)).unwrap_or(u16::MAX);
     Topology {
         // A setting of 0 means one shard (see ADR 12).
         shards: count(config.storage.shards),
-        readers: count(config.storage.readers),
+        readers: count(config.storage.readers.max(workers)),
+        workers: count(workers),
         sizes: RingSizes {
             log: config.ipc.log_ring_bytes,
             client: config.ipc.client_ring_bytes,

@@ -11,6 +11,7 @@ const FULL_CACHES_MEMORY_BYTES: u64 = 512 << 20;
 const CACHE_BYTES_MIN: u64 = 1 << 20;
 /// The memory for which a node without a limit sizes its budgets.
 const UNLIMITED_BYTES: u64 = 1 << 30;
+const MEMORY_FILES: [&str; 2] = ["memory.max", "memory.limit_in_bytes"];
 
 /// Returns the memory that the node may use, given `limits.memory_bytes` and the result of [`limit`].
 pub fn resolve(configured: u64, limit: u64) -> u64 {
@@ -45,19 +46,24 @@ pub fn shrink_caches(storage: &mut Storage, limit: u64) -> Option<u64> {
 /// `u64::MAX` if memory is unlimited.
 pub fn limit() -> u64 {
     let process = getrlimit(Resource::RLIMIT_DATA).map_or(u64::MAX, |(soft, _)| soft);
-    let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
-    process.min(cgroup_limit(&groups, Path::new("/sys/fs/cgroup")))
+    process.min(own_cgroup_limit("memory", MEMORY_FILES))
 }
 
-/// Returns the lowest memory limit under cgroup v1 or v2. Every existing ancestor is checked, because a container may
+/// Returns a controller's limit for this process. `files` name the limit under cgroup v2 and v1.
+pub fn own_cgroup_limit(controller: &str, files: [&str; 2]) -> u64 {
+    let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
+    cgroup_limit(&groups, Path::new("/sys/fs/cgroup"), controller, files)
+}
+
+/// Returns the lowest limit under cgroup v1 or v2. Every existing ancestor is checked, because a container may
 /// see its own cgroup as the root while the reported path exists only on the host.
-fn cgroup_limit(groups: &str, mount: &Path) -> u64 {
+fn cgroup_limit(groups: &str, mount: &Path, controller: &str, [v2, v1]: [&str; 2]) -> u64 {
     let own = groups.lines().filter_map(|line| {
         let (_, rest) = line.split_once(':')?;
         let (controllers, path) = rest.split_once(':')?;
         let (root, file) = match controllers {
-            "" => (mount.to_owned(), "memory.max"),
-            "memory" => (mount.join("memory"), "memory.limit_in_bytes"),
+            "" => (mount.to_owned(), v2),
+            _ if controllers == controller => (mount.join(controller), v1),
             _ => return None,
         };
         let path = path.trim_start_matches('/');
@@ -106,7 +112,7 @@ mod tests {
             fs::create_dir_all(file.parent().unwrap()).unwrap();
             fs::write(file, text).unwrap();
         }
-        let of = |groups: &str| cgroup_limit(groups, mount.path());
+        let of = |groups: &str| cgroup_limit(groups, mount.path(), "memory", MEMORY_FILES);
         assert_eq!(of("0::/a.slice/b.service\n"), 300_000);
         assert_eq!(of("5:cpu,cpuacct:/a.slice\n4:memory:/c\n0::/\n"), 200_000);
         assert_eq!(of("4:memory:/docker/only-the-machine-has-it\n"), 200_000);

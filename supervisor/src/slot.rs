@@ -153,7 +153,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "RING-8")]
     fn starting_before_the_previous_process_is_reaped_panics() {
-        let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(1 << 16) };
+        let topology = Topology { shards: 1, readers: 1, workers: 0, sizes: RingSizes::uniform(1 << 16) };
         let memory = NodeMemory::create(topology, "{}", RandomId::generate()).unwrap();
         let mut slot = Slot::new(Role::Storage, memory.status_page_reader(Role::Storage));
         slot.starting();
@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn ready_of_the_previous_run_is_ignored() {
         const STARTS: u64 = 20_000;
-        let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(1 << 16) };
+        let topology = Topology { shards: 1, readers: 1, workers: 0, sizes: RingSizes::uniform(1 << 16) };
         let memory = NodeMemory::create(topology, "{}", RandomId::generate()).unwrap();
         let status_page = memory.status_page();
         let limits = Limits { tick_ms: 1, serving_ms: 1 << 40, starting_ms: 1 << 40 };

@@ -11,8 +11,8 @@ use tokio::sync::Notify;
 /// consensusd's ring endpoints, except for the sender to storaged, which the log link owns.
 pub struct Channels {
     from_storage: Receiver,
-    to_client: Sender,
-    from_client: Receiver,
+    /// The links for gatewayd's calls: the client channel, and then one for each worker.
+    clients: Vec<(Sender, Receiver)>,
     to_peer: Sender,
     from_peer: Receiver,
     to_bulk: Sender,
@@ -22,10 +22,11 @@ pub struct Channels {
 impl Channels {
     /// Attaches to the rings.
     pub fn take(inheritance: &mut Inheritance) -> Channels {
+        let workers = (0..inheritance.topology().workers).map(Channel::Worker);
+        let ends = |channel| (inheritance.sender(Role::Gateway, channel), inheritance.receiver(Role::Gateway, channel));
         Channels {
+            clients: [Channel::Client].into_iter().chain(workers).map(ends).collect(),
             from_storage: inheritance.receiver(Role::Storage, Channel::Log(0)),
-            to_client: inheritance.sender(Role::Gateway, Channel::Client),
-            from_client: inheritance.receiver(Role::Gateway, Channel::Client),
             to_peer: inheritance.sender(Role::Gateway, Channel::Peer),
             from_peer: inheritance.receiver(Role::Gateway, Channel::Peer),
             to_bulk: inheritance.sender(Role::Gateway, Channel::Bulk),
@@ -36,7 +37,9 @@ impl Channels {
 
 pub(super) struct Rings {
     channels: Channels,
-    client: Arc<Outbox>,
+    clients: Vec<Arc<Outbox>>,
+    /// The link from which the next call is received.
+    next_link: usize,
     peer: Arc<Outbox>,
     bulk: Arc<Outbox>,
 }
@@ -57,15 +60,16 @@ impl Rings {
             Outbox::for_sender(sender, move || wake.notify_one())
         };
         Rings {
-            client: outbox(&channels.to_client),
+            clients: channels.clients.iter().map(|(sender, _)| outbox(sender)).collect(),
+            next_link: 0,
             peer: outbox(&channels.to_peer),
             bulk: outbox(&channels.to_bulk),
             channels,
         }
     }
 
-    pub(super) fn client(&self) -> &Arc<Outbox> {
-        &self.client
+    pub(super) fn clients(&self) -> &[Arc<Outbox>] {
+        &self.clients
     }
 
     pub(super) fn peer(&self) -> &Arc<Outbox> {
@@ -81,16 +85,28 @@ impl Rings {
         self.channels.to_peer.max_message()
     }
 
-    pub(super) fn attachment(&self) -> u64 {
-        self.channels.to_client.attachment()
+    pub(super) fn attachment(&self, link: usize) -> u64 {
+        self.channels.clients[link].0.attachment()
     }
 
     pub(super) fn next_from_storage(&mut self) -> Result<Option<FromStorage>, RingError> {
         next(&mut self.channels.from_storage)
     }
 
-    pub(super) fn next_from_gateway(&mut self) -> Result<Option<ToConsensus>, RingError> {
-        next(&mut self.channels.from_client)
+    /// Returns the next call and its link. A link is drained before the next one is tried.
+    pub(super) fn next_from_gateway(&mut self) -> Result<Option<(usize, ToConsensus)>, RingError> {
+        for _ in 0..self.clients.len() {
+            if let Some(message) = next(&mut self.channels.clients[self.next_link].1)? {
+                return Ok(Some((self.next_link, message)));
+            }
+            self.skip_link();
+        }
+        Ok(None)
+    }
+
+    /// Moves on to the next link, so that a busy one cannot starve the others.
+    pub(super) fn skip_link(&mut self) {
+        self.next_link = (self.next_link + 1) % self.clients.len();
     }
 
     pub(super) fn next_from_peers(&mut self, channel: PeerChannel) -> Result<Option<PeerIn>, RingError> {
@@ -102,7 +118,10 @@ impl Rings {
 
     /// Flushes the outboxes. Returns `true` if nothing more can be sent until the doorbell rings.
     pub(super) fn flush(&mut self) -> Result<bool, RingError> {
-        let mut idle = self.client.flush(&mut self.channels.to_client)?;
+        let mut idle = true;
+        for (outbox, (sender, _)) in self.clients.iter().zip(&mut self.channels.clients) {
+            idle &= outbox.flush(sender)?;
+        }
         idle &= self.peer.flush(&mut self.channels.to_peer)?;
         idle &= self.bulk.flush(&mut self.channels.to_bulk)?;
         Ok(idle)
@@ -111,7 +130,9 @@ impl Rings {
     /// Arms the doorbell for new messages. Returns `false` if messages are already waiting.
     pub(super) fn arm(&mut self) -> Result<bool, RingError> {
         let mut idle = self.channels.from_storage.arm()?;
-        idle &= self.channels.from_client.arm()?;
+        for (_, receiver) in &mut self.channels.clients {
+            idle &= receiver.arm()?;
+        }
         idle &= self.channels.from_peer.arm()?;
         idle &= self.channels.from_bulk.arm()?;
         Ok(idle)

@@ -234,7 +234,7 @@ fn openrafts_log_suite_over_storaged() {
     config.server.data_dir = dir.path().to_str().unwrap().into();
     config.storage.segment_bytes = 2 << 20;
     let json = serde_json::to_string(&config).unwrap();
-    let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(4 << 20) };
+    let topology = Topology { shards: 1, readers: 1, workers: 0, sizes: RingSizes::uniform(4 << 20) };
     let node = NodeInProcess::new(topology, &json);
     let mut consensus = node.attach(Role::Consensus);
     let storage = node.attach(Role::Storage);

@@ -197,7 +197,7 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        let replies = GatewayReplies::new(outbox.clone());
+        let replies = GatewayReplies::new([outbox.clone()]);
         let (started, mut rounds) = mpsc::unbounded_channel();
         let mut next_round = async || {
             let round = rt::timeout(Duration::from_secs(60), rounds.recv()).await;
@@ -213,10 +213,10 @@ mod tests {
         // reached.
         let mut in_flight = Vec::new();
         for call in 0..ROUNDS_MAX as u64 {
-            reads.add(replies.call(call));
+            reads.add(replies.call(0, call));
             in_flight.push(next_round().await);
         }
-        reads.add(replies.call(100));
+        reads.add(replies.call(0, 100));
         in_flight.remove(1).send(5).unwrap();
         assert_eq!(next_response().await, (1, Ok(5)));
         let last = next_round().await;

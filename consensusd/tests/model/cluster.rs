@@ -141,7 +141,7 @@ impl Cluster {
         let mut nodes = Vec::new();
         let mut ports = Vec::new();
         for (number, ring) in rings.into_iter().chain([1 << 20]).enumerate() {
-            let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(ring) };
+            let topology = Topology { shards: 1, readers: 1, workers: 0, sizes: RingSizes::uniform(ring) };
             let config = config(number, timing, &change);
             let json = serde_json::to_string(&config).expect("configuration");
             let memory = NodeInProcess::new(topology, &json);

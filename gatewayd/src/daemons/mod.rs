@@ -3,9 +3,11 @@
 
 mod pump;
 
-pub use pump::{Channels, Pump};
+pub use pump::Pump;
+pub(crate) use pump::TICK;
 
 use crate::peer::{OnDrop, Peers};
+use crate::workers;
 use bytes::Bytes;
 use mareedb_ipc::wire::bft::Attested;
 use mareedb_ipc::wire::gateway::{AdminRequest, Deadline, FromConsensus, ToConsensus, WriteSteps};
@@ -30,8 +32,10 @@ use tokio::time::Instant;
 /// Client for calls to consensusd and to storaged's readers.
 pub struct Calls {
     next_call: AtomicU64,
-    consensus: PendingCalls<ToConsensus, ConsensusReply>,
-    client: Arc<Outbox>,
+    /// The main thread's link. A response on it is handled after the views that consensusd sent before it.
+    main: ConsensusLink,
+    /// Each worker's link, for the calls that serve keys.
+    workers: Vec<ConsensusLink>,
     /// The most recent [`ToConsensus::Discovered`].
     found: Mutex<Option<ToConsensus>>,
     readers: Vec<Reader>,
@@ -59,10 +63,14 @@ impl From<ConsensusError> for ProposalResult {
     }
 }
 
-struct Reader {
+/// The outbox of a ring, and the calls that were sent on it.
+struct Link<M, T> {
     outbox: Arc<Outbox>,
-    pending: PendingCalls<SentReadCall, ReadReply>,
+    pending: PendingCalls<M, T>,
 }
+
+type ConsensusLink = Link<ToConsensus, ConsensusReply>;
+type Reader = Link<SentReadCall, ReadReply>;
 
 type ReadResult = Result<ReadResponse, ReadError>;
 
@@ -100,48 +108,53 @@ enum Sent {
     Again,
 }
 
-impl<M: Serialize, T> PendingCall<M, T> {
-    /// Sends the call to a restarted daemon.
-    fn resend(&mut self, outbox: &Outbox) {
-        self.sent = Sent::Again;
-        // The outbox has accepted this call before, as it has every pending call.
-        let _ = outbox.push(&self.message);
+impl<M: Serialize, T> Link<M, T> {
+    fn new(outbox: Arc<Outbox>) -> Self {
+        Link { outbox, pending: Mutex::default() }
     }
-}
 
-/// Sends a call and registers it as pending. Returns the waiter with an error if the outbox is full or the message is
-/// too large.
-fn send_call<M: Serialize, T>(
-    pending: &PendingCalls<M, T>,
-    outbox: &Outbox,
-    call: u64,
-    message: M,
-    waiter: Waiter<T>,
-) -> Result<(), (ConsensusError, Waiter<T>)> {
-    // The lock is held across the push so that the response cannot be handled before the call is in the table.
-    let mut pending = pending.lock();
-    if let Err(rejection) = outbox.try_push(&message) {
-        let error = match rejection {
-            PushError::Full => ConsensusError::Overloaded,
-            PushError::TooLarge(_) => ConsensusError::TooLarge(rejection.to_string()),
-        };
-        return Err((error, waiter));
+    /// Sends a call and registers it as pending. Returns the waiter with an error if the outbox is full or the message
+    /// is too large.
+    fn send(&self, call: u64, message: M, waiter: Waiter<T>) -> Result<(), (ConsensusError, Waiter<T>)> {
+        // The lock is held across the push so that the response cannot be handled before the call is in the table.
+        let mut pending = self.pending.lock();
+        if let Err(rejection) = self.outbox.try_push(&message) {
+            let error = match rejection {
+                PushError::Full => ConsensusError::Overloaded,
+                PushError::TooLarge(_) => ConsensusError::TooLarge(rejection.to_string()),
+            };
+            return Err((error, waiter));
+        }
+        pending.insert(call, PendingCall { message, waiter, sent: Sent::Once });
+        Ok(())
     }
-    let sent = Sent::Once;
-    pending.insert(call, PendingCall { message, waiter, sent });
-    Ok(())
-}
 
-/// Sends a call with [`send_call`] and returns a receiver for its response.
-fn send_task_call<M: Serialize, T>(
-    pending: &PendingCalls<M, T>,
-    outbox: &Outbox,
-    call: u64,
-    message: M,
-) -> Result<oneshot::Receiver<(T, Sent)>, ConsensusError> {
-    let (task, response) = oneshot::channel();
-    send_call(pending, outbox, call, message, Waiter::Task(task)).map_err(|(error, _)| error)?;
-    Ok(response)
+    /// Sends a call. The future returns its response, and withdraws the call from the table if it is dropped.
+    fn call(&self, call: u64, message: M) -> Result<impl Future<Output = Option<(T, Sent)>>, ConsensusError> {
+        let (task, response) = oneshot::channel();
+        self.send(call, message, Waiter::Task(task)).map_err(|(error, _)| error)?;
+        let remove = OnDrop(move || drop(self.pending.lock().remove(&call)));
+        Ok(async move {
+            let _remove = remove;
+            response.await.ok()
+        })
+    }
+
+    fn complete(&self, call: u64, response: T) {
+        let pending = self.pending.lock().remove(&call);
+        if let Some(pending) = pending {
+            pending.waiter.complete(response, pending.sent);
+        }
+    }
+
+    /// Sends all pending calls to a restarted daemon.
+    fn resend(&self) {
+        for pending in self.pending.lock().values_mut() {
+            pending.sent = Sent::Again;
+            // The outbox has accepted this call before, as it has every pending call.
+            let _ = self.outbox.push(&pending.message);
+        }
+    }
 }
 
 enum ConsensusReply {
@@ -176,13 +189,18 @@ impl ConsensusReply {
 impl Calls {
     /// Creates a client that uses one outbox for consensusd and one for each reader.
     pub fn new(client: Arc<Outbox>, readers: Vec<Arc<Outbox>>) -> Arc<Calls> {
+        Calls::with_workers(client, Vec::new(), readers)
+    }
+
+    /// Like [`Calls::new`], with a further outbox for consensusd for each worker.
+    fn with_workers(client: Arc<Outbox>, workers: Vec<Arc<Outbox>>, readers: Vec<Arc<Outbox>>) -> Arc<Calls> {
         Arc::new(Calls {
             // Start at a random number so that late responses to the previous gatewayd match no call.
             next_call: AtomicU64::new(u64::try_from(RandomId::generate().0 >> 65).expect("63 bits fit in a u64")),
-            consensus: Mutex::default(),
-            client,
+            main: Link::new(client),
+            workers: workers.into_iter().map(Link::new).collect(),
             found: Mutex::default(),
-            readers: readers.into_iter().map(|outbox| Reader { outbox, pending: Mutex::default() }).collect(),
+            readers: readers.into_iter().map(Link::new).collect(),
             view: watch::Sender::new(None),
             last_complete_view: Mutex::default(),
             metadata_since: Mutex::default(),
@@ -217,7 +235,19 @@ impl Calls {
     pub fn set_found(&self, addrs: Vec<String>, elsewhere: Vec<String>) {
         let mut found = self.found.lock();
         // The message holds only a few addresses, so it always fits.
-        let _ = self.client.push(found.insert(ToConsensus::Discovered { addrs, other_clusters: elsewhere }));
+        let _ = self.main.outbox.push(found.insert(ToConsensus::Discovered { addrs, other_clusters: elsewhere }));
+    }
+
+    /// Returns the calling worker's link to consensusd. Other threads share that of the first worker.
+    fn own_link(&self) -> &ConsensusLink {
+        self.workers.get(workers::current().unwrap_or(0)).unwrap_or(&self.main)
+    }
+
+    /// Returns one of the calling worker's readers. See [`mareedb_ipc::Topology::waiter_of`].
+    fn own_reader(&self, call: u64) -> &Reader {
+        let own = self.readers.iter().skip(workers::current().unwrap_or(0)).step_by(self.workers.len().max(1));
+        let index = usize::try_from(call % own.len() as u64).expect("the reader index fits in a usize");
+        { own }.nth(index).expect("each worker has a reader")
     }
 
     /// Calls consensusd. Any error other than `Uncertain` means that the call was not sent.
@@ -225,13 +255,15 @@ impl Calls {
         &self,
         make: impl FnOnce(u64) -> ToConsensus,
     ) -> Result<(ConsensusReply, Sent), ConsensusError> {
+        use ToConsensus::{Close, Propose, ReadIndex, Ticket};
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
-        let response = send_task_call(&self.consensus, &self.client, call, make(call))?;
-        let _remove = OnDrop(|| {
-            self.consensus.lock().remove(&call);
-        });
-        // The sender stays in the table for the lifetime of this future.
-        response.await.map_err(|_| ConsensusError::Uncertain)
+        let response = match make(call) {
+            message @ (Propose { .. } | ReadIndex { .. } | Ticket { .. } | Close { .. }) => {
+                self.own_link().call(call, message)?
+            }
+            message => self.main.call(call, message)?,
+        };
+        response.await.ok_or(ConsensusError::Uncertain)
     }
 
     /// Returns the time that each follower of this node took to persist appends, including the network round trip.
@@ -263,16 +295,16 @@ impl Calls {
         let message = ToConsensus::Propose { call, group, command, deadline: until };
         let callback = Box::new(|reply: ConsensusReply, sent| then(reply.into_proposed(sent)));
         let waiter = Waiter::Callback(callback, deadline);
-        if let Err((error, waiter)) = send_call(&self.consensus, &self.client, call, message, waiter) {
+        if let Err((error, waiter)) = self.own_link().send(call, message, waiter) {
             waiter.complete(ConsensusReply::Proposed(error.into()), Sent::Once);
         }
     }
 
-    /// Drops the [`Calls::propose_then`] calls whose deadline has passed.
+    /// Drops the calling worker's [`Calls::propose_then`] calls whose deadline has passed.
     pub fn drop_expired(&self) {
         let now = Instant::now();
         let is_expired = |pending: &mut PendingCall<_, _>| matches!(&pending.waiter, Waiter::Callback(_, deadline) if *deadline <= now);
-        let mut pending = self.consensus.lock();
+        let mut pending = self.own_link().pending.lock();
         let expired: Vec<_> = pending.extract_if(.., |_, pending| is_expired(pending)).collect();
         // Release the lock first, because dropping a callback may wake other tasks.
         drop((pending, expired));
@@ -422,9 +454,6 @@ impl Calls {
         awaits_revision: bool,
     ) -> Result<Option<ReadReply>, ConsensusError> {
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
-        let readers = self.readers.len() as u64;
-        let index = usize::try_from(call % readers).expect("the reader index fits in a usize");
-        let reader = &self.readers[index];
         let wait = until.saturating_duration_since(Instant::now());
         let message = SentReadCall::now(ReadCall {
             call,
@@ -432,48 +461,47 @@ impl Calls {
             awaits_revision,
             read,
         });
-        let response = send_task_call(&reader.pending, &reader.outbox, call, message)?;
-        let _remove = OnDrop(|| {
-            reader.pending.lock().remove(&call);
-        });
-        Ok(response.await.ok().map(|(reply, _)| reply))
+        let response = self.own_reader(call).call(call, message)?;
+        Ok(response.await.map(|(reply, _)| reply))
     }
 
-    fn on_message(&self, message: FromConsensus, peers: &Arc<Peers>) {
+    /// Handles a message on a worker's link, or on that of the main thread.
+    fn on_message(&self, worker: Option<usize>, message: FromConsensus, peers: &Arc<Peers>) {
+        let link = worker.map_or(&self.main, |worker| &self.workers[worker]);
         match message {
             FromConsensus::Hello { attachment } => {
-                tracing::info!(attachment, "consensusd is up");
+                if worker.is_none() {
+                    tracing::info!(attachment, "consensusd is up");
+                    peers.announce_streams();
+                    if let Some(found) = &*self.found.lock() {
+                        let _ = link.outbox.push(found);
+                    }
+                }
                 // A restarted consensusd has lost all pending calls. Resending is safe because the state machine
                 // deduplicates commands.
-                peers.announce_streams();
-                if let Some(found) = &*self.found.lock() {
-                    let _ = self.client.push(found);
-                }
-                for pending in self.consensus.lock().values_mut() {
-                    pending.resend(&self.client);
-                }
+                link.resend();
             }
             FromConsensus::Proposed { call, result, steps } => {
                 let written = ProposalResult { result, steps };
-                self.complete(call, ConsensusReply::Proposed(written));
+                link.complete(call, ConsensusReply::Proposed(written));
             }
             FromConsensus::ReadIndex { call, result } => {
-                self.complete(call, ConsensusReply::Index(result));
+                link.complete(call, ConsensusReply::Index(result));
             }
             FromConsensus::Ticket { call, result } => {
-                self.complete(call, ConsensusReply::Ticket(result));
+                link.complete(call, ConsensusReply::Ticket(result));
             }
             FromConsensus::Admin { call, result } => {
-                self.complete(call, ConsensusReply::Admin(result));
+                link.complete(call, ConsensusReply::Admin(result));
             }
             FromConsensus::Members { call, reply } => {
-                self.complete(call, ConsensusReply::Members(reply));
+                link.complete(call, ConsensusReply::Members(reply));
             }
             FromConsensus::Chain { call, result } => {
-                self.complete(call, ConsensusReply::Chain(result));
+                link.complete(call, ConsensusReply::Chain(result));
             }
             FromConsensus::Attested { call, result } => {
-                self.complete(call, ConsensusReply::Attested(result));
+                link.complete(call, ConsensusReply::Attested(result));
             }
             FromConsensus::Chains(changed) => {
                 let mut chains = self.chains.lock();
@@ -497,6 +525,7 @@ impl Calls {
                 }
                 let since = view.has_metadata.then(|| self.metadata_since().unwrap_or_else(Instant::now));
                 *self.metadata_since.lock() = since;
+                // This comes last, so that a worker that sees the view also sees what was derived from it.
                 self.view.send_replace(Some(view));
             }
             FromConsensus::Targets { me, targets, recovered_from } => {
@@ -506,28 +535,14 @@ impl Calls {
         }
     }
 
-    fn complete(&self, call: u64, reply: ConsensusReply) {
-        let pending = self.consensus.lock().remove(&call);
-        if let Some(pending) = pending {
-            pending.waiter.complete(reply, pending.sent);
-        }
-    }
-
     fn on_reader_message(&self, index: usize, reply: ReadReply) {
         let reader = &self.readers[index];
         match reply {
             ReadReply::Up { attachment } => {
                 tracing::info!(attachment, reader = index, "a reader is up");
-                for pending in reader.pending.lock().values_mut() {
-                    pending.resend(&reader.outbox);
-                }
+                reader.resend();
             }
-            ReadReply::Keys { call, .. } | ReadReply::LocalQuery { call, .. } => {
-                let pending = reader.pending.lock().remove(&call);
-                if let Some(pending) = pending {
-                    pending.waiter.complete(reply, pending.sent);
-                }
-            }
+            ReadReply::Keys { call, .. } | ReadReply::LocalQuery { call, .. } => reader.complete(call, reply),
         }
     }
 }

@@ -1,59 +1,115 @@
-//! Moves messages between the rings and this process.
+//! Moves messages between the rings and this process. Each thread has a pump for the rings that wake it.
 
 use super::Calls;
 use crate::peer::Peers;
 use mareedb_ipc::wire::gateway::ToConsensus;
-use mareedb_ipc::wire::peer::{PeerChannel, PeerOut};
-use mareedb_ipc::{Outbox, Receiver, RingError, Sender};
+use mareedb_ipc::wire::peer::PeerChannel;
+use mareedb_ipc::{Channel, Doorbell, Inheritance, Outbox, Receiver, RingError, Role, Sender, Waiter};
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::Notify;
 
+/// Maximum time between the turns of a pump.
+pub(crate) const TICK: Duration = Duration::from_millis(40);
+/// Interval at which expired calls are dropped.
+const EXPIRY_INTERVAL_US: u64 = 250_000;
 /// Maximum number of messages to consume from one ring before moving to the next.
 const BATCH: usize = 256;
 /// A batch also ends once it exceeds this size, because multi-megabyte pages can arrive as fast as they are consumed.
 const BATCH_BYTES: u64 = 1 << 20;
 
-/// gatewayd's ends of all rings.
-pub struct Channels {
-    /// Calls to consensusd.
-    pub to_client: Sender,
-    /// Responses and cluster state from consensusd.
-    pub from_client: Receiver,
-    /// Frames received from peers, and stream events.
-    pub to_peer: Sender,
-    /// Frames to send to peers.
-    pub from_peer: Receiver,
-    /// Snapshots and appends received from peers.
-    pub to_bulk: Sender,
-    /// Snapshots and appends to send to peers.
-    pub from_bulk: Receiver,
-    /// The rings to and from each of storaged's readers.
-    pub readers: Vec<(Sender, Receiver)>,
+/// gatewayd's end of a channel.
+struct Link {
+    channel: Channel,
+    sender: Sender,
+    receiver: Receiver,
+    /// The messages that are queued for `sender`.
+    outbox: Arc<Outbox>,
 }
 
-/// Moves messages between the rings and this process.
+/// Moves messages between one thread's rings and this process.
 pub struct Pump {
-    /// gatewayd's ends of all rings.
-    pub channels: Channels,
     /// Handles responses and cluster views.
     pub calls: Arc<Calls>,
     /// Sends frames to peers.
     pub peers: Arc<Peers>,
-    /// Messages queued for `channels.to_client`.
-    pub client: Arc<Outbox>,
-    /// Messages queued for `channels.to_peer`.
-    pub peer: Arc<Outbox>,
-    /// Messages queued for `channels.to_bulk`.
-    pub bulk: Arc<Outbox>,
-    /// Calls queued for `channels.readers`.
-    pub readers: Vec<Arc<Outbox>>,
+    /// The links, in order of priority.
+    links: Vec<Link>,
+    waiter: Waiter,
+    /// Notified when a message is queued.
+    wake: Arc<Notify>,
+    next_expiry_us: u64,
 }
 
 impl Pump {
-    /// Announces this process to consensusd.
-    pub fn send_hello(&self) {
-        let hello = ToConsensus::Hello { attachment: self.channels.to_client.attachment() };
-        // A hello always fits.
-        let _ = self.client.push(&hello);
+    /// Attaches to all of gatewayd's rings. Returns the main thread's pump, and one for each worker.
+    pub fn attach(inheritance: &mut Inheritance) -> (Pump, Vec<Pump>) {
+        let topology = *inheritance.topology();
+        let workers = || (0..topology.workers).map(Channel::Worker);
+        let readers = || (0..topology.readers).map(Channel::Read);
+        let channels = || [Channel::Peer, Channel::Client, Channel::Bulk].into_iter().chain(workers()).chain(readers());
+        let mut take_links = |waiter: Waiter| {
+            let wake = Arc::new(Notify::new());
+            let own = channels().filter(|channel| topology.waiter_of(Role::Gateway, *channel) == waiter);
+            let links = own.map(|channel| {
+                let other = if matches!(channel, Channel::Read(_)) { Role::Storage } else { Role::Consensus };
+                let (sender, wake) = (inheritance.sender(other, channel), wake.clone());
+                let outbox = Outbox::for_sender(&sender, move || wake.notify_one());
+                Link { channel, sender, receiver: inheritance.receiver(other, channel), outbox }
+            });
+            (waiter, links.collect::<Vec<_>>(), wake)
+        };
+        let main = take_links(Waiter::Gateway);
+        let others: Vec<_> = (0..topology.workers).map(Waiter::Worker).map(take_links).collect();
+        let outbox = |channel| {
+            let mut links = others.iter().chain([&main]).flat_map(|(_, links, _)| links);
+            links.find(|link| link.channel == channel).expect("every channel has a thread").outbox.clone()
+        };
+        let (for_workers, for_readers) = (workers().map(outbox).collect(), readers().map(outbox).collect());
+        let calls = Calls::with_workers(outbox(Channel::Client), for_workers, for_readers);
+        let peers = Peers::new(inheritance.start(), outbox(Channel::Peer), outbox(Channel::Bulk));
+        let pump = |(waiter, links, wake)| Pump {
+            calls: calls.clone(),
+            peers: peers.clone(),
+            links,
+            waiter,
+            wake,
+            next_expiry_us: 0,
+        };
+        (pump(main), others.into_iter().map(pump).collect())
+    }
+
+    /// Returns the thread that must run this pump.
+    pub(crate) fn waiter(&self) -> Waiter {
+        self.waiter
+    }
+
+    fn links_for_calls(&self) -> impl Iterator<Item = &Link> {
+        self.links.iter().filter(|link| matches!(link.channel, Channel::Client | Channel::Worker(_)))
+    }
+
+    /// Announces this process to consensusd. `doorbell` is that of the calling thread, which runs this pump.
+    pub(crate) fn start(&self, doorbell: Doorbell) -> io::Result<WakeUps> {
+        for link in self.links_for_calls() {
+            // A hello always fits.
+            let _ = link.outbox.push(&ToConsensus::Hello { attachment: link.sender.attachment() });
+        }
+        // SAFETY: the doorbell owns its descriptor, and neither replaces nor closes it while `AsyncFd` owns the doorbell.
+        let doorbell = unsafe { AsyncFd::register_with_interest(doorbell, Interest::READABLE) }?;
+        Ok(WakeUps { doorbell, wake: self.wake.clone() })
+    }
+
+    /// Checks for a pause of the calling thread, and drops its expired calls. Returns the time.
+    pub(crate) fn check_time(&mut self) -> u64 {
+        let now_us = self.peers.pauses.check();
+        if now_us >= self.next_expiry_us {
+            self.calls.drop_expired();
+            self.next_expiry_us = now_us + EXPIRY_INTERVAL_US;
+        }
+        now_us
     }
 
     /// Moves one batch of messages per ring. Returns `true` if there is no more work until a doorbell or a task wakes
@@ -62,33 +118,46 @@ impl Pump {
     /// # Errors
     /// Returns an error if a ring is corrupt.
     pub fn turn(&mut self) -> Result<bool, RingError> {
+        let Pump { calls, peers, links, .. } = self;
         let mut idle = true;
-        idle &= receive_batch(&mut self.channels.from_peer, |message: PeerOut| {
-            self.peers.send(message, PeerChannel::Peer);
-        })?;
-        idle &= receive_batch(&mut self.channels.from_client, |message| {
-            self.calls.on_message(message, &self.peers);
-        })?;
-        idle &= receive_batch(&mut self.channels.from_bulk, |message: PeerOut| {
-            self.peers.send(message, PeerChannel::Bulk);
-        })?;
-        for (index, (_, receiver)) in self.channels.readers.iter_mut().enumerate() {
-            idle &= receive_batch(receiver, |reply| self.calls.on_reader_message(index, reply))?;
+        for Link { channel, receiver, .. } in links.iter_mut() {
+            idle &= match *channel {
+                Channel::Peer => receive_batch(receiver, |frame| peers.send(frame, PeerChannel::Peer)),
+                Channel::Bulk => receive_batch(receiver, |frame| peers.send(frame, PeerChannel::Bulk)),
+                Channel::Client => receive_batch(receiver, |message| calls.on_message(None, message, peers)),
+                Channel::Worker(worker) => {
+                    receive_batch(receiver, |message| calls.on_message(Some(worker.into()), message, peers))
+                }
+                Channel::Read(reader) => receive_batch(receiver, |reply| calls.on_reader_message(reader.into(), reply)),
+                Channel::Log(_) => unreachable!("gatewayd has no log channel"),
+            }?;
         }
-        // Peer traffic goes first.
-        idle &= self.peer.flush(&mut self.channels.to_peer)?;
-        idle &= self.client.flush(&mut self.channels.to_client)?;
-        idle &= self.bulk.flush(&mut self.channels.to_bulk)?;
-        for ((sender, _), outbox) in self.channels.readers.iter_mut().zip(&self.readers) {
-            idle &= outbox.flush(sender)?;
+        for link in links.iter_mut() {
+            idle &= link.outbox.flush(&mut link.sender)?;
         }
-        idle &= self.channels.from_client.arm()?;
-        idle &= self.channels.from_peer.arm()?;
-        idle &= self.channels.from_bulk.arm()?;
-        for (_, receiver) in &mut self.channels.readers {
-            idle &= receiver.arm()?;
+        for link in links {
+            idle &= link.receiver.arm()?;
         }
         Ok(idle)
+    }
+}
+
+/// The events after which a pump must turn.
+pub(crate) struct WakeUps {
+    doorbell: AsyncFd<Doorbell>,
+    wake: Arc<Notify>,
+}
+
+impl WakeUps {
+    /// Waits for the doorbell or a queued message, but no longer than [`TICK`].
+    pub(crate) async fn next(&self) -> io::Result<()> {
+        tokio::select! {
+            // The registration is edge-triggered, so the doorbell need not be drained.
+            ready = self.doorbell.readable() => ready?.clear_ready(),
+            () = self.wake.notified() => {}
+            () = tokio::time::sleep(TICK) => {}
+        }
+        Ok(())
     }
 }
 

@@ -1,9 +1,8 @@
 //! Tests calls over real rings. The tests act as consensusd and as a reader, and simulate restarts.
 
 use super::*;
-use crate::peer::deliver;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::peer::PeerIn;
+use mareedb_ipc::wire::peer::{PeerChannel, PeerIn};
 use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, encode};
 use mareedb_ipc::{Channel, Inheritance, Receiver, Role, Sender};
@@ -17,28 +16,7 @@ pub(crate) fn later() -> Instant {
 }
 
 pub(crate) fn gateway(node: &NodeInProcess) -> Pump {
-    let mut own = node.attach(Role::Gateway);
-    let channels = Channels {
-        to_client: own.sender(Role::Consensus, Channel::Client),
-        from_client: own.receiver(Role::Consensus, Channel::Client),
-        to_peer: own.sender(Role::Consensus, Channel::Peer),
-        from_peer: own.receiver(Role::Consensus, Channel::Peer),
-        to_bulk: own.sender(Role::Consensus, Channel::Bulk),
-        from_bulk: own.receiver(Role::Consensus, Channel::Bulk),
-        readers: vec![(own.sender(Role::Storage, Channel::Read(0)), own.receiver(Role::Storage, Channel::Read(0)))],
-    };
-    let outbox = |sender: &Sender| Outbox::for_sender(sender, || {});
-    let (client, peer, bulk) = (outbox(&channels.to_client), outbox(&channels.to_peer), outbox(&channels.to_bulk));
-    let readers = vec![outbox(&channels.readers[0].0)];
-    Pump {
-        calls: Calls::new(client.clone(), readers.clone()),
-        peers: Peers::new(RandomId::generate(), peer.clone(), bulk.clone()),
-        channels,
-        client,
-        peer,
-        bulk,
-        readers,
-    }
+    Pump::attach(&mut node.attach(Role::Gateway)).0
 }
 
 /// A fake consensusd, driven by the test.
@@ -314,10 +292,10 @@ fn stream_events_are_delivered_even_if_the_ring_is_full() {
     let mut pump = gateway(&node);
     let frame = || PeerIn::Frame { from: Box::new(hello()), frame: Bytes::from(vec![0; 64 << 10]) };
     for _ in 0..200 {
-        deliver(&pump.peer, &frame());
+        pump.peers.send_to_consensus(&frame(), PeerChannel::Peer);
     }
     let up = PeerIn::Up { addr: "a".into(), peer: Box::new(hello()) };
-    deliver(&pump.peer, &up);
+    pump.peers.send_to_consensus(&up, PeerChannel::Peer);
     let mut consensus = node.attach(Role::Consensus);
     let mut receiver = consensus.receiver(Role::Gateway, Channel::Peer);
     let mut last = None;

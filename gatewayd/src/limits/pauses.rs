@@ -4,7 +4,12 @@
 //! unacknowledged data. The age of a request is therefore not used at all. Instead, a write is accepted only on a
 //! connection established after the last pause. Older connections are closed once their requests have received
 //! responses.
+//!
+//! Each thread measures its own pauses, because requests wait in the sockets of one stalled worker while the other
+//! threads keep running.
 
+use crate::workers;
+use mareedb_config::bounds::GATEWAY_WORKERS_MAX;
 use mareedb_ipc::wire::gateway::Deadline;
 use mareedb_ipc::world::uptime_us;
 use nix::libc;
@@ -38,10 +43,15 @@ pub fn serve<F: Future>(connected_at: ConnectedAt, work: F) -> impl Future<Outpu
     CONNECTION.scope(connected_at, work)
 }
 
+/// The time at which a thread is known to have been running, or 0 before its first reading. It has its own cache line.
+#[derive(Default)]
+#[repr(align(128))]
+struct Reading(AtomicU64);
+
 /// Detects pauses and rejects writes that may predate the most recent one.
 pub struct Pauses {
-    /// The last clock reading, at which this process is known to have been running.
-    awake_us: AtomicU64,
+    /// The last clock reading of the main thread, followed by those of the workers.
+    awake_us: Vec<Reading>,
     /// The end of the last pause, or 0 if there has been none.
     ended_us: watch::Sender<u64>,
     /// Pauses are ignored while this file exists. This verifies that tests detect the resulting anomalies.
@@ -52,8 +62,9 @@ pub struct Pauses {
 impl Pauses {
     /// Creates a detector that starts measuring now.
     pub fn new() -> Arc<Pauses> {
+        let workers = (0..GATEWAY_WORKERS_MAX).map(|_| Reading::default());
         Arc::new(Pauses {
-            awake_us: AtomicU64::new(uptime_us()),
+            awake_us: [Reading(uptime_us().into())].into_iter().chain(workers).collect(),
             ended_us: watch::Sender::new(0),
             #[cfg(feature = "faults")]
             ignore_file: std::sync::OnceLock::new(),
@@ -71,7 +82,7 @@ impl Pauses {
     /// then. Zero means that there was no previous gatewayd.
     pub fn count_from(&self, awake_us: u64) {
         if awake_us > 0 {
-            self.awake_us.store(awake_us, Ordering::Relaxed);
+            self.awake_us[0].0.store(awake_us, Ordering::Relaxed);
         }
     }
 
@@ -79,10 +90,12 @@ impl Pauses {
     /// calls this first, so no pause is missed.
     pub fn check(&self) -> u64 {
         let now = uptime_us();
-        let before = self.awake_us.swap(now, Ordering::Relaxed);
-        let gap = Duration::from_micros(now.saturating_sub(before));
-        if gap > PAUSE_MIN {
-            self.record_pause(now, gap);
+        let thread = workers::current().map_or(0, |worker| worker + 1);
+        let before = self.awake_us[thread].0.swap(now, Ordering::Relaxed);
+        let since = |time| Duration::from_micros(now.saturating_sub(time));
+        // If another thread has just recorded this pause, no connection that it admits has waited for long.
+        if before > 0 && since(before) > PAUSE_MIN && since(self.last_end_us()) > PAUSE_MIN {
+            self.record_pause(now, since(before));
         }
         now
     }
@@ -102,7 +115,7 @@ impl Pauses {
             return;
         }
         tracing::warn!(ms = gap.as_millis(), "this node was paused: rejecting writes that may predate the pause");
-        self.ended_us.send_replace(now);
+        self.ended_us.send_modify(|ended_us| *ended_us = now.max(*ended_us));
     }
 
     /// Returns the end of the last pause, or 0 if there has been none.
@@ -226,7 +239,7 @@ mod tests {
     /// Simulates a three-second pause that ends now.
     fn simulate_pause(pauses: &Pauses) {
         let before = uptime_us().saturating_sub(3_000_000);
-        pauses.awake_us.store(before, Ordering::Relaxed);
+        pauses.awake_us[0].0.store(before, Ordering::Relaxed);
     }
 
     #[test]
@@ -244,6 +257,18 @@ mod tests {
         assert!(pauses.permit(after).is_some());
         pauses.on_missed_pause(2 * PAUSE_MIN);
         assert_eq!(pauses.permit(after), None);
+    }
+
+    #[tokio::test]
+    async fn once_2_a_pause_of_one_worker_counts_although_the_main_thread_ran() {
+        let pauses = Pauses::new();
+        let before = older_connection(&pauses);
+        let mut workers = workers::Workers::on_this_thread();
+        workers.add(|_| std::future::pending()).await.unwrap();
+        pauses.awake_us[1].0.store(uptime_us().saturating_sub(3_000_000), Ordering::Relaxed);
+        assert!(pauses.permit(before).is_some());
+        assert_eq!(workers.first().spawn(async move { pauses.permit(before) }).await.unwrap(), None);
+        workers.stop();
     }
 
     #[test]

@@ -2,12 +2,14 @@
 //! stream.
 //!
 //! Peer frames, bulk data and forwarded calls use separate connections, so that client load never delays a heartbeat.
+//! The first two run on the main thread, and forwarded calls on the workers.
 
 pub(crate) mod clock;
 mod dial;
 pub mod frame;
 
 use crate::limits::pauses::Pauses;
+use crate::workers::Workers;
 use bytes::Bytes;
 use frame::{Call, Frame, Purpose, Reply};
 use mareedb_ipc::wire::gateway::Target;
@@ -23,8 +25,8 @@ use mareedb_ipc::{Outbox, PushError};
 use mareedb_tls::Certificate;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
@@ -57,6 +59,8 @@ pub struct Peers {
     pub(crate) tls: crate::tls::Tls,
     /// Notified when a stream for forwarded calls comes up.
     pub(crate) forwarding_resumed: tokio::sync::Notify,
+    /// The threads for the streams of forwarded calls. Until this is set, they run on the thread that dials them.
+    pub(crate) workers: OnceLock<Arc<Workers>>,
 }
 
 #[derive(Default)]
@@ -155,6 +159,7 @@ impl Peers {
             pauses: Pauses::new(),
             tls: crate::tls::Tls::default(),
             forwarding_resumed: tokio::sync::Notify::new(),
+            workers: OnceLock::new(),
         })
     }
 
@@ -252,8 +257,11 @@ impl Peers {
             queue: queue.clone(),
             clock: Mutex::default(),
         };
-        let task = tokio::spawn(dial.run(queued)).abort_handle();
-        DialledStream { node: target.node, queue, task }
+        let task = match self.workers.get().filter(|_| purpose == Purpose::Client) {
+            Some(workers) => workers.next().spawn(dial.run(queued)),
+            None => tokio::spawn(dial.run(queued)),
+        };
+        DialledStream { node: target.node, queue, task: task.abort_handle() }
     }
 
     fn queue(&self, addr: &str, purpose: Purpose) -> Option<SendQueue> {
@@ -412,7 +420,9 @@ impl SendQueue {
 
     /// Queues a frame regardless of the queue limit. Returns `false` if the stream is down.
     fn force_push(&self, frame: Frame) -> bool {
-        if self.live.lock().is_none() {
+        // The lock keeps the stream from being replaced, which resets the queue and its size.
+        let live = self.live.lock();
+        if live.is_none() {
             return false;
         }
         self.bytes.fetch_add(approximate_bytes(&frame), Ordering::Relaxed);
@@ -508,7 +518,7 @@ pub(crate) fn down_reason(error: &std::io::Error) -> DownReason {
 }
 
 /// Delivers a peer's frame or a stream event to consensusd.
-pub(crate) fn deliver(outbox: &Outbox, message: &PeerIn) {
+fn deliver(outbox: &Outbox, message: &PeerIn) {
     let pushed = match message {
         // If the outbox is full, the frame is lost as on a broken stream, and its sender retries.
         PeerIn::Frame { .. } => outbox.try_push(message),

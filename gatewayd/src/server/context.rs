@@ -7,6 +7,7 @@ use crate::peer::Peers;
 use crate::router::Router;
 use crate::service::kv::KvService;
 use crate::tls::Renewals;
+use crate::workers::Workers;
 use futures::FutureExt;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -21,6 +22,8 @@ pub struct ServerContext {
     pub kv: Arc<KvService>,
     /// Streams to other nodes.
     pub peers: Arc<Peers>,
+    /// The threads that serve connections.
+    pub workers: Arc<Workers>,
     /// Becomes true when a graceful shutdown starts.
     pub stop: watch::Receiver<bool>,
     /// Whether the node cannot take part in its cluster; see [`watch_blocked`].

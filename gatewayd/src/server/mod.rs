@@ -20,6 +20,7 @@ use crate::limits::pauses::{self, AcceptQueue};
 use crate::limits::responses::Watchdog;
 use crate::peer::frame::MAGIC;
 use crate::tls::{HANDSHAKE, Socket};
+use crate::workers::MovableStream;
 use client_stream::ClientStream;
 use fast_path::{ClientSocket, relay};
 use mareedb_config::TlsMode;
@@ -89,7 +90,7 @@ pub async fn serve(context: ServerContext, listener: TcpListener, gate: Gate) {
             accepted = listener.accept() => accepted,
         };
         let stream = match accepted {
-            Ok((stream, _)) => stream,
+            Ok((stream, _)) => MovableStream::new(stream),
             Err(error) => {
                 // Either there are too many open files, or the connection was aborted before it was accepted.
                 tracing::warn!(%error, "failed to accept a connection");
@@ -99,9 +100,9 @@ pub async fn serve(context: ServerContext, listener: TcpListener, gate: Gate) {
             }
         };
         // Peers need no slot, so one is acquired only once the connection is known to be a client's.
-        let (context, gate, slots) = (context.clone(), gate.for_connection(queue.on_accepted()), slots.clone());
-        connections.spawn(async move {
-            if let Err(error) = serve_connection(context, stream, gate, slots).await {
+        let (shared, gate, slots) = (context.clone(), gate.for_connection(queue.on_accepted()), slots.clone());
+        context.workers.serve(&mut connections, async move {
+            if let Err(error) = serve_connection(shared, stream, gate, slots).await {
                 tracing::debug!(%error, "connection closed");
             }
         });
@@ -117,12 +118,12 @@ type ServeResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 /// Identifies the client and reads enough bytes to detect the protocol. Returns `None` if the connection closes first,
 /// as with a TCP health check.
-async fn open(context: &ServerContext, stream: TcpStream) -> io::Result<Option<(Socket, Client, Vec<u8>)>> {
-    let (tls, from) = (&context.peers.tls, stream.peer_addr()?.ip().to_canonical());
-    let mut client = Client { address: Some(from), is_local: is_local(&stream), ..Client::local(Transport::Plain) };
+async fn open(context: &ServerContext, mut stream: MovableStream) -> io::Result<Option<(Socket, Client, Vec<u8>)>> {
+    let tcp = stream.get()?;
+    let (tls, from) = (&context.peers.tls, tcp.peer_addr()?.ip().to_canonical());
+    let mut client = Client { address: Some(from), is_local: is_local(tcp), ..Client::local(Transport::Plain) };
     let mut first = [0];
-    let mut socket: Socket = if tls.mode() != TlsMode::Off && stream.peek(&mut first).await? > 0 && first == [HANDSHAKE]
-    {
+    let mut socket: Socket = if tls.mode() != TlsMode::Off && tcp.peek(&mut first).await? > 0 && first == [HANDSHAKE] {
         let secured = tls.accept(stream, from).await.inspect_err(|error| {
             if let Some(reason) = mareedb_tls::tls_error(error) {
                 context.router.audit.handshake_failed(from, &mareedb_tls::explain(reason));
@@ -169,12 +170,17 @@ pub(crate) async fn serve_admin(context: ServerContext, mut stream: Socket, [res
     serve_http(&context, stream, rest, renewals, &watchdog, Protocol::Http1).await
 }
 
-async fn serve_connection(context: ServerContext, stream: TcpStream, gate: Gate, slots: Arc<Semaphore>) -> ServeResult {
-    let port = gate.port();
-    stream.set_nodelay(true)?;
-    keep_alive(&stream)?;
+async fn serve_connection(
+    context: ServerContext,
+    mut stream: MovableStream,
+    gate: Gate,
+    slots: Arc<Semaphore>,
+) -> ServeResult {
+    let (port, tcp) = (gate.port(), &*stream.get()?);
+    tcp.set_nodelay(true)?;
+    keep_alive(tcp)?;
     // On a peer stream this affects only replies, since nothing else is sent on an accepted connection.
-    SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
+    SockRef::from(tcp).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
     let (connected, renewals) = (context.clients.subscribe(), context.peers.tls.renewals());
     // The future is boxed because the handshake briefly needs several kilobytes.
     let Some((stream, client, first)) =
@@ -184,7 +190,7 @@ async fn serve_connection(context: ServerContext, stream: TcpStream, gate: Gate,
     };
     if port == Port::Grpc && first == MAGIC {
         drop(connected);
-        let serving = Box::pin(peer::serve(context.router.clone(), context.peers.clone(), stream, client, renewals));
+        let serving = Box::pin(peer::serve(&context, stream, client, renewals));
         tokio::select! {
             served = serving => served?,
             () = context.all_clients_gone() => {}

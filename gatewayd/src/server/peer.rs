@@ -1,5 +1,6 @@
 //! Serves inbound peer streams.
 
+use super::ServerContext;
 use crate::auth::{Client, Transport};
 use crate::daemons::ProposalResult;
 use crate::limits::pauses::ConnectedAt;
@@ -25,6 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::codec::{Framed, FramedRead, FramedWrite};
 
@@ -40,12 +42,12 @@ const PAGE_BYTES: usize = 2 << 20;
 /// # Errors
 /// Returns an error if the connection fails or carries invalid frames.
 pub(crate) async fn serve(
-    router: Arc<Router>,
-    peers: Arc<Peers>,
+    context: &ServerContext,
     stream: Socket,
     client: Client,
     renewals: Renewals,
 ) -> io::Result<()> {
+    let ServerContext { router, peers, workers, .. } = context;
     let from = client.address.ok_or(io::ErrorKind::NotConnected)?;
     let mut framed = Framed::new(stream, Codec::HELLOS);
     let first = timeout(HELLO_LIMIT, framed.next()).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
@@ -98,22 +100,27 @@ pub(crate) async fn serve(
     framed.send(Frame::Accept(Box::new(own_hello))).await?;
     let served = async {
         match purpose.way() {
-            Some(way) => serve_frames(&peers, hello, way, framed).await,
+            Some(way) => {
+                // LIVE-13: Raft's traffic moves to the main thread. Dropping the set ends the task.
+                let mut task = JoinSet::new();
+                task.spawn_on(serve_frames(peers.clone(), hello, way, framed), workers.main());
+                task.join_next().await.map_or(Ok(()), |served| served?)
+            }
             // BFT-10: discard forwarded calls, because this node would sign them as its own.
             None if router.is_bft() => tokio::io::copy(framed.get_mut(), &mut tokio::io::sink()).await.map(drop),
-            None => serve_calls(router, connected_at, (&hello.identity, certificate.is_some()), framed).await,
+            None => serve_calls(router.clone(), connected_at, (&hello.identity, certificate.is_some()), framed).await,
         }
     };
     tokio::select! {
-            served = served => served,
-            // FORM-2: the peer reconnects and learns the new identity, which may belong to a different cluster.
-            _ = identities.changed() => Ok(()),
-    () = peers.tls.outdated(renewals, certificate) => Ok(()),
-        }
+        served = served => served,
+        // FORM-2: the peer reconnects and learns the new identity, which may belong to a different cluster.
+        _ = identities.changed() => Ok(()),
+        () = peers.tls.outdated(renewals, certificate) => Ok(()),
+    }
 }
 
 async fn serve_frames(
-    peers: &Peers,
+    peers: Arc<Peers>,
     hello: PeerHello,
     way: PeerChannel,
     mut framed: Framed<Socket, Codec>,

@@ -23,6 +23,7 @@ async fn serve_port(node: &NodeInProcess, routes: axum::Router) -> (SocketAddr, 
         kv: KvService::new(router.clone()),
         router,
         peers,
+        workers: Arc::new(crate::workers::Workers::on_this_thread()),
         stop: stopping,
         clients: Arc::default(),
     };

@@ -7,6 +7,7 @@ mod read_ahead;
 pub(crate) use plaintext::{PlaintextConnection, PlaintextKind, PlaintextStats};
 
 use crate::limits::rate::{RateLimit, network};
+use crate::workers::MovableStream;
 use mareedb_api::ApiError;
 use mareedb_config::{Config, TlsMode};
 use mareedb_ipc::file_broker::Certificates;
@@ -25,7 +26,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 
 /// The first byte of a handshake.
@@ -90,6 +91,8 @@ pub(crate) struct Renewals((u64, u64));
 pub struct Tls {
     state: watch::Sender<State>,
     handshakes: RateLimit<(IpAddr, bool)>,
+    /// The threads that may compute key exchanges for clients, and separately for nodes.
+    key_exchanges: [Arc<Semaphore>; 2],
     pub(crate) failed_handshakes: AtomicU64,
     pub(crate) plain: Arc<PlaintextStats>,
 }
@@ -99,6 +102,7 @@ impl Default for Tls {
         Tls {
             state: watch::Sender::default(),
             handshakes: RateLimit::new(HANDSHAKES.0, HANDSHAKES.1),
+            key_exchanges: [(); 2].map(|()| Arc::new(Semaphore::new(1))),
             failed_handshakes: AtomicU64::new(0),
             plain: Arc::default(),
         }
@@ -106,8 +110,9 @@ impl Default for Tls {
 }
 
 impl Tls {
-    /// Sets the TLS mode and the cluster name.
+    /// Sets the TLS mode, the cluster name and the number of concurrent key exchanges. Call this once.
     pub(crate) fn configure(&self, config: &Config) {
+        self.key_exchanges[0].add_permits(config.server.gateway_workers.saturating_sub(1) as usize);
         self.state.send_modify(|state| {
             state.mode = config.tls.mode;
             state.cluster.clone_from(&config.cluster.name);
@@ -206,7 +211,7 @@ impl Tls {
     }
 
     /// Performs the server side of a TLS handshake. The caller must enforce a timeout.
-    pub(crate) async fn accept(&self, stream: TcpStream, from: IpAddr) -> io::Result<Secured> {
+    pub(crate) async fn accept(&self, stream: MovableStream, from: IpAddr) -> io::Result<Secured> {
         let handshake = LazyConfigAcceptor::new(Acceptor::default(), ReadAhead::new(stream)).await?;
         let protocols = handshake.client_hello().alpn();
         let is_node = protocols.is_some_and(|mut all| all.any(|one| one == PEER_PROTOCOL));
@@ -221,11 +226,17 @@ impl Tls {
         self.handshakes.charge(caller);
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
-            self.check_connected(handshake.io.get_ref())?;
         }
+        // LIVE-13: a key exchange and its signature take up to a millisecond, so they run beside the workers.
+        let turn = self.key_exchanges[usize::from(is_node)].clone().acquire_owned().await.map_err(io::Error::other)?;
+        self.check_connected(handshake.io.get_ref())?;
         let node = self.node().ok_or(io::ErrorKind::Unsupported)?;
         let config = if is_node { node.peers.clone() } else { node.for_client(&handshake.client_hello()) };
-        let stream = handshake.into_stream(config).await.inspect_err(|_| {
+        let exchanged = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            handshake.into_stream(config)
+        });
+        let stream = exchanged.await?.await.inspect_err(|_| {
             self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
         })?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| node.client_certificate(chain));
@@ -234,8 +245,8 @@ impl Tls {
 
     /// SEC-6: fails if the client has closed the connection. On an overloaded node, clients time out and reconnect. Key
     /// exchanges for their earlier connections would take the CPU time that the current ones need.
-    fn check_connected(&self, stream: &TcpStream) -> io::Result<()> {
-        let is_closed = match SockRef::from(stream).peek(&mut [MaybeUninit::uninit()]) {
+    fn check_connected(&self, stream: &MovableStream) -> io::Result<()> {
+        let is_closed = match SockRef::from(&stream.fd()?).peek(&mut [MaybeUninit::uninit()]) {
             Ok(bytes) => bytes == 0,
             Err(error) => error.kind() != io::ErrorKind::WouldBlock,
         };

@@ -1,4 +1,4 @@
-//! Messages between gatewayd and consensusd on the client channel.
+//! Messages between gatewayd and consensusd on the client channel and on the workers' channels.
 //!
 //! Each side resends after the other restarts. On a `Hello` from consensusd, gatewayd resends its pending proposals
 //! with the same [`super::stable::command::SessionRef`], and the state machine deduplicates them. On a `Hello` from
@@ -38,7 +38,7 @@ impl Deadline {
 /// A message from gatewayd to consensusd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToConsensus {
-    /// The first message of each run of gatewayd.
+    /// The first message of each run of gatewayd on each channel.
     Hello {
         /// Number of times gatewayd has attached to this ring.
         attachment: u64,
@@ -166,7 +166,7 @@ pub struct DiskTime {
 /// A message from consensusd to gatewayd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromConsensus {
-    /// The first message of each run of consensusd. gatewayd must then resend all pending calls.
+    /// The first message of each run of consensusd on each channel. gatewayd must then resend the channel's calls.
     Hello {
         /// Number of times consensusd has attached to this ring.
         attachment: u64,

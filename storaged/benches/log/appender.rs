@@ -53,6 +53,7 @@ impl Appender {
         let topology = Topology {
             shards: 1,
             readers: 1,
+            workers: 0,
             sizes: RingSizes {
                 log: ipc.log_ring_bytes,
                 client: ipc.client_ring_bytes,

@@ -321,6 +321,7 @@ impl Plan {
         Topology {
             shards: 1,
             readers: 1,
+            workers: 0,
             sizes: RingSizes {
                 log: self.log_bytes,
                 client: ring,

@@ -137,7 +137,7 @@ fn daemons_are_named_children_that_restart_reload_and_stop() {
 /// the daemon sets the signal again.
 #[test]
 fn sup_2_an_orphaned_daemon_exits_at_startup() {
-    let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(1 << 16) };
+    let topology = Topology { shards: 1, readers: 1, workers: 0, sizes: RingSizes::uniform(1 << 16) };
     let start = RandomId::generate();
     let memory = NodeMemory::create(topology, "{}", start).unwrap();
     let exit_code_with = |supervisor| {

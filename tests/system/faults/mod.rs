@@ -5,3 +5,4 @@ mod clock;
 mod disk;
 mod kills;
 mod pauses;
+mod threads;

@@ -188,7 +188,7 @@ async fn access_2_a_bounded_staleness_read_accepts_permissions_within_its_bound(
     };
     assert_eq!(read(&testbed.cluster.nodes[0], 3_600_000).await.body, b"v".as_slice());
     // The node must have applied the read index that it has just obtained.
-    let revision = superuser.put("later", "v").await.unwrap().revision;
+    let revision = superuser.put("later", "v").await.unwrap();
     let path = format!("/v1/kv/later?consistency=stale&revision={revision}");
     assert_eq!(testbed.cluster.nodes[0].client().get(&path).await.unwrap().status, 200);
     testbed.cluster.nodes[1..].iter_mut().for_each(|node| node.kill9().unwrap());

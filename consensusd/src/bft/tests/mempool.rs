@@ -14,10 +14,10 @@ fn a_full_bundle_passes_the_validation_of_its_peers() {
     chain.config.settings.block_bytes = 16 << 10;
     let node = NodeInProcess::small("{}");
     let to_gateway = node.attach(Role::Consensus).sender(Role::Gateway, Channel::Client);
-    let replies = GatewayReplies::new(Outbox::for_sender(&to_gateway, || {}));
+    let replies = GatewayReplies::new([Outbox::for_sender(&to_gateway, || {})]);
     let mut author = Author::new(NodeId(2), replies.clone());
     for number in 0..500 {
-        let (call, deadline) = (replies.call(number), Deadline(u64::MAX));
+        let (call, deadline) = (replies.call(0, number), Deadline(u64::MAX));
         author.add(Proposal { call, command: write(2, "k"), deadline, arrived: crate::rt::now() }, 0);
     }
     let context = ValidationContext { keys: &chain.keys_of(2), ..chain.validation_context() };

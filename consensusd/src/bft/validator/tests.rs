@@ -44,7 +44,7 @@ impl Fixture {
             cluster: CLUSTER,
             link: LogLink::new(consensus.sender(Role::Storage, Channel::Log(0)), Arc::default()),
             rpc: crate::testing::rpc(&node).0,
-            replies: GatewayReplies::new(Outbox::for_sender(&to_client, || {})),
+            replies: GatewayReplies::new([Outbox::for_sender(&to_client, || {})]),
             clock: Arc::new(HybridClock::new(500, 0)),
             wake: Arc::default(),
         };

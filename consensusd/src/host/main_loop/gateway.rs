@@ -18,29 +18,27 @@ use mareedb_ipc::{Gauge, RingError};
 use std::collections::BTreeMap;
 
 impl Host {
-    pub(super) fn hello_to_gateway(&self) {
-        self.node.io.replies.send(&FromConsensus::Hello { attachment: self.rings.attachment() });
+    pub(super) fn hello_to_gateway(&self, link: usize) {
+        self.node.io.replies.send_on(link, &FromConsensus::Hello { attachment: self.rings.attachment(link) });
     }
 
-    /// Handles a batch of messages from gatewayd. Returns `true` if the ring is drained.
+    /// Handles a batch of messages from gatewayd. Returns `true` if the rings are drained.
     pub(super) fn receive_from_gateway(&mut self) -> Result<bool, RingError> {
         let mut proposals: BTreeMap<GroupId, Vec<Proposal>> = BTreeMap::new();
         // All proposals of a batch share the arrival time of the first one.
         let mut arrived = None;
         let mut drained = false;
         let serves = self.node.cluster.recovered_without().is_none();
+        self.rings.skip_link();
         for _ in 0..BATCH {
-            let Some(message) = self.rings.next_from_gateway()? else {
+            let Some((link, message)) = self.rings.next_from_gateway()? else {
                 drained = true;
                 break;
             };
             match message {
-                ToConsensus::Hello { attachment } => {
-                    tracing::info!(attachment, "gatewayd is up");
-                    self.gateway_started();
-                }
+                ToConsensus::Hello { attachment } => self.gateway_attached(link, attachment),
                 ToConsensus::Propose { call, group, command, deadline: until } => {
-                    let call = self.node.io.replies.call(call);
+                    let call = self.node.io.replies.call(link, call);
                     if serves && self.accepts_proposals(group) {
                         proposals.entry(group).or_default().push(Proposal {
                             call,
@@ -53,14 +51,14 @@ impl Host {
                     }
                 }
                 ToConsensus::ReadIndex { call, group } => {
-                    let call = self.node.io.replies.call(call);
+                    let call = self.node.io.replies.call(link, call);
                     match self.mode.group_mut(group).filter(|_| serves) {
                         Some(group) => group.read_index(call),
                         None => self.node.io.replies.read_index(call, Err(ConsensusError::NotReady)),
                     }
                 }
                 ToConsensus::Ticket { call, above, follows_clock } => {
-                    let call = self.node.io.replies.call(call);
+                    let call = self.node.io.replies.call(link, call);
                     let above = if follows_clock { above.max(self.node.io.clock.revision()) } else { above };
                     match &self.mode {
                         Mode::Raft(raft) => raft.take_ticket(&self.node.io, call, above),
@@ -68,7 +66,7 @@ impl Host {
                     }
                 }
                 ToConsensus::Close { call, group, revision } => {
-                    let call = self.node.io.replies.call(call);
+                    let call = self.node.io.replies.call(link, call);
                     // Until a partition uses tickets, its next leader could write below the revision.
                     let uses_tickets = self.mode.raft().is_some_and(|raft| raft.uses_tickets(group));
                     match self.mode.replica(group).filter(|_| serves && uses_tickets) {
@@ -78,18 +76,18 @@ impl Host {
                 }
                 ToConsensus::Admin { call, request } => {
                     let result = self.admin_requested(request);
-                    self.node.io.replies.admin(self.node.io.replies.call(call), result);
+                    self.node.io.replies.admin(self.node.io.replies.call(link, call), result);
                 }
                 ToConsensus::Members { call, request } => {
-                    self.members_requested(self.node.io.replies.call(call), request);
+                    self.members_requested(self.node.io.replies.call(link, call), request);
                 }
                 ToConsensus::Chain { call, group, request } => {
-                    let call = self.node.io.replies.call(call);
+                    let call = self.node.io.replies.call(link, call);
                     self.chains().chain_called(call, group, request);
                 }
                 ToConsensus::Attest { call, key, nonce } => {
                     let Node { io, tamperlock, .. } = &self.node;
-                    attest(io, tamperlock, self.mode.validator_mut(), io.replies.call(call), key, nonce);
+                    attest(io, tamperlock, self.mode.validator_mut(), io.replies.call(link, call), key, nonce);
                 }
                 ToConsensus::Discovered { addrs, other_clusters } => {
                     self.node.cluster.nodes_discovered(addrs, other_clusters);
@@ -114,12 +112,16 @@ impl Host {
             && !tamperlock.awaits_first_leaf(cluster)
     }
 
-    fn gateway_started(&mut self) {
-        self.node.io.replies.gateway_started();
-        self.node.io.rpc.gateway_restarted();
+    fn gateway_attached(&mut self, link: usize, attachment: u64) {
+        self.node.io.replies.gateway_started(link);
         // gatewayd may have attached before this process did, and may be waiting for calls that the previous run
         // consumed.
-        self.hello_to_gateway();
+        self.hello_to_gateway(link);
+        if link > 0 {
+            return;
+        }
+        tracing::info!(attachment, "gatewayd is up");
+        self.node.io.rpc.gateway_restarted();
         self.announcer.forget_sent();
         self.node.tamperlock.send_chains_again();
         // gatewayd neither dials nor accepts peers until it knows this node's identity.

@@ -62,7 +62,7 @@ impl Host {
         wake: Arc<Notify>,
     ) -> Host {
         let rings = Rings::new(channels, &wake);
-        let replies = GatewayReplies::new(rings.client().clone());
+        let replies = GatewayReplies::new(rings.clients().iter().cloned());
         let limit = CommandLimit::new(to_storage.max_message(), rings.message_max());
         let limit = limit.stored_on(status_page.clone());
         let rpc = PeerRpc::new(rings.peer().clone(), rings.bulk().clone(), limit);
@@ -106,7 +106,7 @@ impl Host {
 
     /// Announces this process to gatewayd and storaged.
     pub fn hello(&mut self) {
-        self.hello_to_gateway();
+        (0..self.rings.clients().len()).for_each(|link| self.hello_to_gateway(link));
         self.node.stored.request(&self.node.io);
     }
 

@@ -359,11 +359,11 @@ mod tests {
     fn only_a_small_batch_under_load_waits_to_grow() {
         let node = NodeInProcess::small("{}");
         let sender = node.attach(Role::Consensus).sender(Role::Gateway, Channel::Client);
-        let (replies, arrived) = (GatewayReplies::new(Outbox::for_sender(&sender, || {})), rt::now());
+        let (replies, arrived) = (GatewayReplies::new([Outbox::for_sender(&sender, || {})]), rt::now());
         let deadline = Deadline::after(0, Duration::ZERO);
         let grows_until = |waiting, units, proposed| {
             let waiting = (0..waiting).map(|call| Proposal {
-                call: replies.call(call),
+                call: replies.call(0, call),
                 command: Bytes::new(),
                 deadline,
                 arrived,
@@ -384,7 +384,7 @@ mod tests {
         let mut consensus = node.attach(Role::Consensus);
         let mut sender = consensus.sender(Role::Gateway, Channel::Client);
         let outbox = Outbox::for_sender(&sender, || {});
-        let replies = GatewayReplies::new(outbox.clone());
+        let replies = GatewayReplies::new([outbox.clone()]);
         let peer = consensus.sender(Role::Gateway, Channel::Peer);
         let peer = Outbox::for_sender(&peer, || {});
         let rpc = PeerRpc::new(peer.clone(), peer, CommandLimit::new(4 << 20, 4 << 20));
@@ -416,7 +416,7 @@ mod tests {
                 limit.set_member_limit("b", "node2", bytes);
             }
             proposals.add(vec![Proposal {
-                call: replies.call(number),
+                call: replies.call(0, number),
                 command: Bytes::from(vec![0; bytes]),
                 deadline: Deadline(u64::MAX),
                 arrived: rt::now(),
@@ -452,11 +452,11 @@ mod tests {
         let mut consensus = node.attach(Role::Consensus);
         let mut sender = consensus.sender(Role::Gateway, Channel::Client);
         let outbox = Outbox::for_sender(&sender, || {});
-        let replies = GatewayReplies::new(outbox.clone());
+        let replies = GatewayReplies::new([outbox.clone()]);
         let outcome = Bytes::from_static(b"done");
         let results = [Ok(outcome.clone()), Err(ConsensusError::NoQuorum)];
         let results = results.map(|result| Proposed { result, index: None });
-        let calls = (0..4).map(|number| (replies.call(number), rt::now()));
+        let calls = (0..4).map(|number| (replies.call(0, number), rt::now()));
         let results = futures::stream::iter(results).boxed();
         let follower = Follower::start().await;
         let steps = WriteTracer::new(follower.replica.raft().clone(), Arc::default());

@@ -1,0 +1,61 @@
+//! Tests nodes in which single threads of gatewayd have stopped.
+
+use crate::support::{TIMEOUT, healthy, healthy_three, put_ok, test_cluster};
+use mareedb_testbed::cluster::Node;
+use nix::sys::wait::{WaitPidFlag, waitpid};
+use nix::unistd::Pid;
+use std::fs;
+use std::time::Duration;
+
+/// Returns the thread ids of gatewayd's workers.
+fn workers(node: &Node) -> Vec<Pid> {
+    let threads = fs::read_dir(format!("/proc/{}/task", node.daemon_pid("gatewayd").unwrap())).unwrap().flatten();
+    let workers =
+        threads.filter(|it| fs::read_to_string(it.path().join("comm")).is_ok_and(|it| it.starts_with("worker-")));
+    workers.map(|it| Pid::from_raw(it.file_name().to_str().unwrap().parse().unwrap())).collect()
+}
+
+/// Stops threads while `work` runs. They are traced by a thread of their own, and resume when it exits.
+fn while_stopped(threads: &[Pid], work: impl FnOnce() + Send) {
+    let trace = || {
+        for thread in threads {
+            for request in [libc::PTRACE_SEIZE, libc::PTRACE_INTERRUPT] {
+                // SAFETY: neither request accesses memory.
+                assert_eq!(unsafe { libc::ptrace(request, thread.as_raw(), 0_usize, 0_usize) }, 0);
+            }
+            waitpid(*thread, Some(WaitPidFlag::__WALL)).unwrap();
+        }
+        work();
+    };
+    std::thread::scope(|scope| scope.spawn(trace).join().unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn live_13_a_leader_keeps_its_term_while_all_of_its_workers_are_blocked() {
+    let testbed = test_cluster(3, "");
+    for node in &testbed.cluster.nodes {
+        node.add_setting("server", "hang_limit_ms = 60000").unwrap();
+    }
+    let testbed = healthy(testbed).await;
+    let leader = testbed.cluster.leader().await.unwrap();
+    let (leader, follower) = (&testbed.cluster.nodes[leader], &testbed.cluster.nodes[(leader + 1) % 3]);
+    let term = async || follower.get_json("/v1/cluster").await.unwrap()["term"].clone();
+    let (before, workers) = (term().await, workers(leader));
+    assert!(!before.is_null() && !workers.is_empty());
+    // This is three times the longest election timeout.
+    while_stopped(&workers, || std::thread::sleep(Duration::from_secs(3)));
+    put_ok(follower, "k", b"v").await;
+    assert_eq!(term().await, before, "{}", follower.log_tail());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sup_3_gatewayd_is_restarted_if_one_of_its_workers_hangs() {
+    let testbed = healthy_three().await;
+    let node = &testbed.cluster.nodes[0];
+    let (pid, workers) = (node.daemon_pid("gatewayd").unwrap(), workers(node));
+    assert_eq!(workers.len(), 4);
+    // The next event of the stopped thread is its death.
+    while_stopped(&workers[3..], || drop(waitpid(workers[3], Some(WaitPidFlag::__WALL))));
+    node.await_restart("gatewayd", pid, TIMEOUT).await.unwrap();
+    put_ok(node, "k", b"v").await;
+}

@@ -109,12 +109,11 @@ impl Router {
 
     /// Like [`Router::lacks_data`], but ignores the quarantine of other partitions.
     pub(crate) fn lacks_data_of(&self, group: GroupId) -> bool {
-        self.lacks_data()
-            && self.view().is_none_or(|view| {
-                let is_independent = !group.is_etcd() || view.partitions().len() > 1;
-                let partition = view.group(group).filter(|_| is_independent).and_then(|it| it.partition.as_ref());
-                view.is_missing_data || partition.is_none_or(|partition| partition.is_quarantined)
-            })
+        self.view().is_some_and(|view| {
+            let is_independent = !group.is_etcd() || view.partitions().len() > 1;
+            let partition = view.group(group).filter(|_| is_independent).and_then(|it| it.partition.as_ref());
+            view.is_missing_data || (view.quarantine.is_some() && partition.is_none_or(|it| it.is_quarantined))
+        })
     }
 
     /// Returns the error for a request that needs a replica whose [data this node lacks](Router::lacks_data_of).

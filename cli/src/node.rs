@@ -81,6 +81,16 @@ fn security(status: &v1::Security) -> String {
     lines.join("\n") + "\n"
 }
 
+/// Lists the threads that use at least 1 % of a core, or returns nothing if there is none.
+fn busy_threads(daemons: &[v1::Daemon]) -> String {
+    let mut rows = vec![["DAEMON", "THREAD", "CPU"].map(str::to_owned).to_vec()];
+    for daemon in daemons {
+        let busy = daemon.threads.iter().filter(|thread| thread.cpu_permille >= 10);
+        rows.extend(busy.map(|it| vec![daemon.name.clone(), it.name.clone(), format!("{} %", it.cpu_permille / 10)]));
+    }
+    if rows.len() == 1 { String::new() } else { format!("\n{}", aligned(&rows)) }
+}
+
 fn render(status: &v1::NodeStatusResponse) -> String {
     let none = || "-".to_owned();
     let mut out =
@@ -102,6 +112,7 @@ fn render(status: &v1::NodeStatusResponse) -> String {
         ]);
     }
     out.push_str(&aligned(&rows));
+    out.push_str(&busy_threads(&status.daemons));
     let mut rows =
         vec![["GROUP", "ROLE", "TERM", "DURABLE", "COMMITTED", "APPLIED", "DIGEST"].map(str::to_owned).to_vec()];
     let index = |index: Option<u64>| index.map_or_else(none, |index| index.to_string());
@@ -159,6 +170,7 @@ mod tests {
 
     #[test]
     fn every_daemon_is_shown_with_its_last_exit() {
+        let thread = |(name, cpu_permille): (&str, u32)| v1::Thread { name: name.into(), cpu_permille };
         let status = v1::NodeStatusResponse {
             name: "node1".into(),
             state: "serving".into(),
@@ -175,11 +187,13 @@ mod tests {
                     reason: "signal 9 (SIGKILL)".into(),
                     ..v1::LastExit::default()
                 }),
+                threads: [("apply", 615), ("flush", 9)].map(thread).into(),
                 ..v1::Daemon::default()
             }],
             ..v1::NodeStatusResponse::default()
         };
         let text = render(&status);
+        assert!(text.contains("storaged  apply   61 %") && !text.contains("flush"), "{text}");
         assert!(text.starts_with("Node: node1 (serving), up 1 min, version 0.1.0\n"), "{text}");
         assert!(text.contains("storaged  running  77   0 ms  2         5 MB    signal 9 (SIGKILL)"), "{text}");
     }

@@ -36,6 +36,8 @@ pub struct DaemonStatus {
     pub rss_bytes: u64,
     /// Recent CPU usage of the busiest thread, in thousandths of a core.
     pub busiest_thread: u32,
+    /// Recent CPU usage by thread name, in thousandths of a core.
+    pub threads: Vec<(String, u32)>,
     /// Time since the last heartbeat.
     pub heartbeat_age_ms: u64,
     /// The daemon's most recent exit, if any.

@@ -30,6 +30,7 @@ pub(crate) struct Slot {
     rss_bytes: u64,
     threads: Threads,
     busiest_thread: u32,
+    thread_usage: Vec<(String, u32)>,
     /// Samples that are taken on every tick while the heartbeat is late.
     late_threads: Threads,
 }
@@ -51,6 +52,7 @@ impl Slot {
             rss_bytes: 0,
             threads: Threads::default(),
             busiest_thread: 0,
+            thread_usage: Vec::new(),
             late_threads: Threads::default(),
         }
     }
@@ -84,6 +86,7 @@ impl Slot {
         self.killed = None;
         self.rss_bytes = 0;
         self.busiest_thread = 0;
+        self.thread_usage.clear();
         self.last_exit = Some(exit);
     }
 
@@ -109,6 +112,7 @@ impl Slot {
         if let Some(process) = &self.process {
             self.rss_bytes = resident_bytes(process.pid()).unwrap_or(self.rss_bytes);
             self.busiest_thread = self.threads.busiest(process.pid());
+            self.thread_usage = self.threads.by_name();
         }
     }
 
@@ -130,6 +134,7 @@ impl Slot {
             restarts: self.restarts(),
             rss_bytes: self.rss_bytes,
             busiest_thread: self.busiest_thread,
+            threads: self.thread_usage.clone(),
             heartbeat_age_ms: self.heartbeats.silent_for_ms(tick_ms),
             last_exit: self.last_exit.clone(),
         }

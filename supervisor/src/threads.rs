@@ -1,8 +1,11 @@
 //! Measures the CPU usage of a daemon's threads through /proc.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::time::Instant;
+
+/// The number of thread names that fit on the status page.
+const NAMES_MAX: usize = 128;
 
 /// The CPU time of a process's threads at the last sample.
 #[derive(Debug, Default)]
@@ -11,6 +14,8 @@ pub(crate) struct Threads {
     sampled_at: Option<Instant>,
     /// CPU time in nanoseconds, by thread id.
     used: HashMap<String, u64>,
+    /// The CPU usage between the last two samples, in thousandths of a core, by thread id.
+    shares: HashMap<String, u32>,
 }
 
 impl Threads {
@@ -24,16 +29,25 @@ impl Threads {
         let used = cpu_times(pid);
         let elapsed = self.sampled_at.replace(now).map(|sampled_at| now - sampled_at);
         let before = std::mem::replace(&mut self.used, used);
-        let deltas = self.used.iter().filter_map(|(thread, used)| {
-            let before = before.get(thread)?;
-            used.checked_sub(*before)
-        });
-        let (max_delta, elapsed) = (deltas.max(), elapsed.map(|elapsed| elapsed.as_nanos()));
-        let (Some(max_delta), Some(elapsed)) = (max_delta, elapsed) else {
-            return 0;
+        let share = |(thread, used): (&String, &u64)| {
+            let share = u128::from(used.checked_sub(*before.get(thread)?)?) * 1_000 / elapsed?.as_nanos().max(1);
+            Some((thread.clone(), u32::try_from(share.min(1_000)).unwrap_or(1_000)))
         };
-        let share = u128::from(max_delta) * 1_000 / elapsed.max(1);
-        u32::try_from(share.min(1_000)).unwrap_or(1_000)
+        self.shares = self.used.iter().filter_map(share).collect();
+        self.shares.values().copied().max().unwrap_or(0)
+    }
+
+    /// Returns the CPU usage that [`Threads::busiest`] has last measured, added up by thread name.
+    pub(crate) fn by_name(&self) -> Vec<(String, u32)> {
+        let mut sums = BTreeMap::<String, u32>::new();
+        for (thread, share) in &self.shares {
+            if let Ok(name) = fs::read_to_string(format!("/proc/{}/task/{thread}/comm", self.pid)) {
+                // The names of the kernel's io_uring threads end in a thread id.
+                let name = if name.starts_with("iou-") { "io_uring" } else { name.trim_end() };
+                *sums.entry(name.to_owned()).or_default() += share;
+            }
+        }
+        sums.into_iter().take(NAMES_MAX).collect()
     }
 
     /// SUP-3: estimates how long the process has waited for a CPU since the last sample, in thousandths of that time.
@@ -82,6 +96,7 @@ mod tests {
             std::hint::black_box(started_at.elapsed());
         }
         assert!(threads.busiest(pid) > 0);
-        assert_eq!(threads.busiest(0), 0);
+        assert!(threads.by_name().iter().any(|(name, share)| !name.is_empty() && *share > 0));
+        assert_eq!((threads.busiest(0), threads.by_name()), (0, Vec::new()));
     }
 }

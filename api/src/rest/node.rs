@@ -62,6 +62,18 @@ pub struct Daemon {
     pub heartbeat_age_ms: u64,
     /// The daemon's last exit; null if it has never exited.
     pub last_exit: Option<LastExit>,
+    /// The daemon's threads, sorted by name. Since 0.4.
+    #[serde(default)]
+    pub threads: Vec<Thread>,
+}
+
+/// The threads of a daemon that have one name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Thread {
+    /// Thread name, such as worker-0.
+    pub name: String,
+    /// Recent CPU usage, in thousandths of a core.
+    pub cpu_permille: u32,
 }
 
 /// Details of a daemon's exit.
@@ -154,6 +166,7 @@ impl From<&v1::NodeStatusResponse> for NodeStatus {
 
 impl From<&v1::Daemon> for Daemon {
     fn from(daemon: &v1::Daemon) -> Self {
+        let thread = |it: &v1::Thread| Thread { name: it.name.clone(), cpu_permille: it.cpu_permille };
         Daemon {
             name: daemon.name.clone(),
             state: daemon.state.clone(),
@@ -169,6 +182,7 @@ impl From<&v1::Daemon> for Daemon {
                 code: exit.code,
                 reason: exit.reason.clone(),
             }),
+            threads: daemon.threads.iter().map(thread).collect(),
         }
     }
 }
@@ -238,6 +252,7 @@ mod tests {
                 rss_bytes: 4096,
                 heartbeat_age_ms: 3,
                 last_exit: Some(v1::LastExit { at_unix_ms: 1, signal: Some(9), code: None, reason: "killed".into() }),
+                threads: vec![v1::Thread { name: "apply".into(), cpu_permille: 250 }],
             }],
             links: vec![v1::Link {
                 from: "gatewayd".into(),
@@ -273,6 +288,7 @@ mod tests {
                 "cluster_id": null, "version": "0.1.0", "state": "serving", "uptime_ms": 5,
                 "daemons": [{"name": "storaged", "state": "running", "pid": 42, "epoch": 2, "uptime_ms": 4,
                     "restarts": 1, "rss_bytes": 4096, "heartbeat_age_ms": 3,
+                    "threads": [{"name": "apply", "cpu_permille": 250}],
                     "last_exit": {"at_unix_ms": 1, "signal": 9, "code": null, "reason": "killed"}}],
                 "links": [{"from": "gatewayd", "to": "consensusd", "capacity_bytes": 16_777_216, "used_bytes": 7}],
                 "groups": [{"id": "0", "role": "leader", "term": "3", "durable_index": "9", "commit_index": "8",

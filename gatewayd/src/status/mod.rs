@@ -226,6 +226,7 @@ fn daemon_status(daemon: DaemonStatus, now_ms: u64) -> v1::Daemon {
         restarts: daemon.restarts,
         rss_bytes: daemon.rss_bytes,
         heartbeat_age_ms: daemon.heartbeat_age_ms,
+        threads: daemon.threads.into_iter().map(|(name, cpu_permille)| v1::Thread { name, cpu_permille }).collect(),
         last_exit: daemon.last_exit.map(|exit| v1::LastExit {
             at_unix_ms: exit.at_unix_ms,
             signal: exit.signal,

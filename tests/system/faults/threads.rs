@@ -1,6 +1,6 @@
 //! Tests nodes in which single threads of gatewayd have stopped.
 
-use crate::support::{TIMEOUT, healthy, healthy_three, put_ok, test_cluster};
+use crate::support::{TIMEOUT, await_json, healthy, healthy_three, put_ok, test_cluster};
 use mareedb_testbed::cluster::Node;
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
@@ -54,8 +54,9 @@ async fn sup_3_gatewayd_is_restarted_if_one_of_its_workers_hangs() {
     let node = &testbed.cluster.nodes[0];
     let (pid, workers) = (node.daemon_pid("gatewayd").unwrap(), workers(node));
     assert_eq!(workers.len(), 4);
+    await_json(node, "/v1/node", |status| status["daemons"].to_string().contains("worker-3")).await;
     // The next event of the stopped thread is its death.
-    while_stopped(&workers[3..], || drop(waitpid(workers[3], Some(WaitPidFlag::__WALL))));
+    while_stopped(&workers[3..], || assert!(waitpid(workers[3], Some(WaitPidFlag::__WALL)).is_ok()));
     node.await_restart("gatewayd", pid, TIMEOUT).await.unwrap();
     put_ok(node, "k", b"v").await;
 }

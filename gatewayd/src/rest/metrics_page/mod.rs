@@ -179,6 +179,14 @@ fn daemons(out: &mut Text, node: &v1::NodeStatusResponse) {
             }
         }
     }
+    let name = "mareedb_thread_cpu_ratio";
+    out.family(name, "gauge", "Recent CPU usage of the threads with one name, in cores.");
+    for daemon in &node.daemons {
+        for thread in &daemon.threads {
+            let labels = [("daemon", daemon.name.as_str()), ("thread", thread.name.as_str())];
+            out.sample(name, &labels, f64::from(thread.cpu_permille) / 1000.0);
+        }
+    }
 }
 
 fn rings(out: &mut Text, node: &v1::NodeStatusResponse) {

@@ -66,7 +66,18 @@ async fn status_documents_have_every_field_of_the_contract() {
     for daemon in daemons {
         assert_fields(
             daemon,
-            &["name", "state", "pid", "epoch", "uptime_ms", "restarts", "rss_bytes", "heartbeat_age_ms", "last_exit"],
+            &[
+                "name",
+                "state",
+                "pid",
+                "epoch",
+                "uptime_ms",
+                "restarts",
+                "rss_bytes",
+                "heartbeat_age_ms",
+                "last_exit",
+                "threads",
+            ],
         );
         assert_eq!(daemon["state"], "running", "{status}");
         let name = daemon["name"].as_str().unwrap();

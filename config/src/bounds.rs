@@ -23,8 +23,6 @@ pub const RING_BYTES_MIN: u64 = 1 << 20;
 pub const RING_BYTES_MAX: u64 = 4 << 30;
 /// Maximum number of gatewayd's workers.
 pub const GATEWAY_WORKERS_MAX: u32 = 64;
-/// By default, a node has at most one worker for each of this many bytes of its memory limit.
-pub const MEMORY_PER_WORKER_BYTES: u64 = 512 << 20;
 /// Minimum number of validators in BFT mode, enough to tolerate two Byzantine nodes.
 pub const BFT_VALIDATORS_MIN: usize = 7;
 /// Maximum `cluster.max_clock_offset_ms` in BFT mode, where TTLs are extended by twice that offset.

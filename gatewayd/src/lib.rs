@@ -26,7 +26,7 @@ mod view;
 pub mod workers;
 
 use console::Console;
-use daemons::{Pump, StatusPages, TICK};
+use daemons::{Pump, StatusPages};
 use discovery::{Discovery, SearchContext};
 use etcd::EtcdApi;
 use futures::FutureExt;
@@ -74,6 +74,7 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
         workers.add(work).await.map_err(workers::start_failed)?;
     }
     let (calls, peers, workers) = (pump.calls.clone(), pump.peers.clone(), Arc::new(workers));
+    peers.tls.start_threads(&config).map_err(workers::start_failed)?;
     peers.workers.get_or_init(|| workers.clone());
     // The background tasks that are spawned from here on run on the first worker.
     let on_first_worker = workers.first().enter();
@@ -179,7 +180,7 @@ async fn main_loop(
     let mut drain_deadline = None;
     let mut is_drained = false;
     let (mut leaders, mut last_view) = (0, None);
-    let mut last_reason = None;
+    let (mut last_reason, mut last_progress_us) = (None, 0);
     loop {
         let view = router.view();
         if view.as_ref().map(Arc::as_ptr) != last_view.as_ref().map(Arc::as_ptr) {
@@ -189,7 +190,9 @@ async fn main_loop(
                 router.admission.reset_latencies();
             }
         }
-        if workers.have_run_within(2 * TICK)? {
+        // SUP-3: one hung worker stops the heartbeats, but slow workers need not all be quick at the same time.
+        let progress_us = workers.slowest_progress_us()?;
+        if std::mem::replace(&mut last_progress_us, progress_us) != progress_us {
             status_page.heartbeat();
         }
         let awake_us = pump.check_time();

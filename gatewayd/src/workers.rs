@@ -3,7 +3,6 @@
 //! Each worker has its own single-threaded runtime and its own rings, so a request stays on one thread from its socket
 //! to its response. The main thread keeps Raft's traffic, which client load therefore cannot delay.
 
-use mareedb_ipc::world::uptime_us;
 use mareedb_ipc::{DaemonError, ExitCode};
 use parking_lot::Mutex;
 use std::cell::Cell;
@@ -13,7 +12,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
-use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::{Handle, Runtime};
@@ -23,6 +21,8 @@ use tokio::task::JoinSet;
 /// Number of tasks that run before a thread's own loop gets a turn to move messages. A single task can take
 /// milliseconds, for example to write a large response.
 const EVENT_INTERVAL: u32 = 32;
+/// Every second task may be one that another thread has woken. By default, a busy worker would give those 3 % of its turns.
+const REMOTE_INTERVAL: u32 = 2;
 const STACK_BYTES: usize = 4 << 20;
 
 thread_local! {
@@ -97,6 +97,7 @@ impl Workers {
             let built = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .event_interval(EVENT_INTERVAL)
+                .global_queue_interval(REMOTE_INTERVAL)
                 .thread_name("blocking")
                 .build();
             let runtime = match built {
@@ -151,17 +152,13 @@ impl Workers {
         tasks.spawn_on(futures::FutureExt::map(connection, move |()| drop(counted)), &worker.runtime);
     }
 
-    /// Returns whether the loop of every worker has run within the given time (SUP-3).
+    /// Returns the time by which the loop of every worker had last run.
     ///
     /// # Errors
     /// Returns the error that has ended a worker.
-    pub(crate) fn have_run_within(&self, time: Duration) -> Result<bool, DaemonError> {
-        let now_us = uptime_us();
-        let age = |worker: &Worker| now_us.saturating_sub(worker.progress.0.load(Ordering::Relaxed));
-        if self.workers.iter().all(|worker| Duration::from_micros(age(worker)) <= time) {
-            return Ok(true);
-        }
-        self.error.lock().take().map_or(Ok(false), Err)
+    pub(crate) fn slowest_progress_us(&self) -> Result<u64, DaemonError> {
+        let times = self.workers.iter().map(|worker| worker.progress.0.load(Ordering::Relaxed));
+        self.error.lock().take().map_or_else(|| Ok(times.min().unwrap_or(0)), Err)
     }
 
     /// Stops the workers, and then drops their tasks. No task can therefore observe that another one is gone.
@@ -294,14 +291,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn sup_3_one_late_worker_stops_the_heartbeat() {
-        let workers = start(2).await;
-        let limit = Duration::from_secs(1);
-        workers.workers[0].progress.record(u64::MAX);
-        workers.workers[1].progress.record(uptime_us().saturating_sub(2_000_000));
-        assert!(!workers.have_run_within(limit).unwrap());
-        workers.workers[1].progress.record(u64::MAX);
-        assert!(workers.have_run_within(limit).unwrap());
+    async fn the_error_of_a_worker_reaches_the_main_thread() {
+        let mut workers = start(1).await;
+        assert_eq!(workers.slowest_progress_us().unwrap(), 0);
+        workers.add(async |_| DaemonError::Failed(ExitCode::Failed, "broken".into())).await.unwrap();
         workers.stop();
+        assert_eq!(workers.slowest_progress_us().unwrap_err().to_string(), "broken");
     }
 }

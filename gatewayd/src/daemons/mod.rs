@@ -4,7 +4,6 @@
 mod pump;
 
 pub use pump::Pump;
-pub(crate) use pump::TICK;
 
 use crate::peer::{OnDrop, Peers};
 use crate::workers;

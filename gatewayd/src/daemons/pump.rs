@@ -13,7 +13,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
 
 /// Maximum time between the turns of a pump.
-pub(crate) const TICK: Duration = Duration::from_millis(40);
+const TICK: Duration = Duration::from_millis(40);
 /// Interval at which expired calls are dropped.
 const EXPIRY_INTERVAL_US: u64 = 250_000;
 /// Maximum number of messages to consume from one ring before moving to the next.

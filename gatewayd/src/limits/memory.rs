@@ -2,14 +2,11 @@
 
 use super::sizes::{etcd_key_bytes_max, memory_bytes};
 use mareedb_config::Config;
-use mareedb_config::bounds::MEMORY_PER_WORKER_BYTES;
 
 /// The memory for which the default caches are sized.
 const STANDARD_BYTES: usize = 512 << 20;
 /// The part of [`STANDARD_BYTES`] that the other daemons and the rings need. It shrinks with the caches.
 const OTHERS_BYTES: usize = 270 << 20;
-/// What the rings of each further worker can occupy.
-const WORKER_BYTES: usize = 64 << 20;
 /// Larger budgets would only lengthen queues.
 const USEFUL_BYTES_MAX: usize = 4 << 30;
 /// The size at which storaged ends a page that has more than one item.
@@ -62,8 +59,8 @@ impl Budgets {
         let memory = size(memory_bytes(config));
         let own = memory.min(USEFUL_BYTES_MAX) - OTHERS_BYTES * memory.min(STANDARD_BYTES) / STANDARD_BYTES;
         // Workers beyond the default for this memory come on top of the limit.
-        let workers = (config.server.gateway_workers as usize).min(memory / size(MEMORY_PER_WORKER_BYTES));
-        let own = own - WORKER_BYTES * workers.saturating_sub(1).min(own / 2 / WORKER_BYTES);
+        let workers = config.ipc.workers_within(memory as u64).min(config.server.gateway_workers.into());
+        let own = own - size(config.ipc.worker_bytes() * workers.saturating_sub(1)).min(own / 2);
         let (body, page) =
             (body_bytes_max(config), size(limits.value_bytes_max + etcd_key_bytes_max(limits)).max(PAGE_BYTES));
         let event = body.max(PAGE_BYTES);
@@ -101,7 +98,7 @@ mod tests {
             let requests = 2 * it.requests + it.waiting_requests;
             let responses = it.responses * 3 / 2 + it.streamed + it.pages + it.sorts;
             let watches = it.watches + 2 * WatchBudget::new(it.watches).message_bytes_max() + 2 * it.watch_feeds;
-            let others = OTHERS_BYTES + WORKER_BYTES * (workers - 1);
+            let others = OTHERS_BYTES + size(config.ipc.worker_bytes()) * (workers - 1);
             assert!(others + requests + responses + watches <= memory, "{memory}: {it:?}");
         }
     }

@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -99,10 +99,14 @@ pub async fn serve(context: ServerContext, listener: TcpListener, gate: Gate) {
                 continue;
             }
         };
+        // ONCE-2: the worker cannot know that this thread has stalled while the connection waited.
+        context.router.pauses.check();
+        // The connection counts from now on, so that a shutdown keeps the peer streams until it has been served.
+        let connected = context.clients.subscribe();
         // Peers need no slot, so one is acquired only once the connection is known to be a client's.
         let (shared, gate, slots) = (context.clone(), gate.for_connection(queue.on_accepted()), slots.clone());
         context.workers.serve(&mut connections, async move {
-            if let Err(error) = serve_connection(shared, stream, gate, slots).await {
+            if let Err(error) = serve_connection(shared, stream, connected, gate, slots).await {
                 tracing::debug!(%error, "connection closed");
             }
         });
@@ -173,6 +177,7 @@ pub(crate) async fn serve_admin(context: ServerContext, mut stream: Socket, [res
 async fn serve_connection(
     context: ServerContext,
     mut stream: MovableStream,
+    connected: watch::Receiver<()>,
     gate: Gate,
     slots: Arc<Semaphore>,
 ) -> ServeResult {
@@ -181,7 +186,7 @@ async fn serve_connection(
     keep_alive(tcp)?;
     // On a peer stream this affects only replies, since nothing else is sent on an accepted connection.
     SockRef::from(tcp).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
-    let (connected, renewals) = (context.clients.subscribe(), context.peers.tls.renewals());
+    let renewals = context.peers.tls.renewals();
     // The future is boxed because the handshake briefly needs several kilobytes.
     let Some((stream, client, first)) =
         with_setup_timeout(&context, Box::pin(open(&context, stream))).await.transpose()?.flatten()

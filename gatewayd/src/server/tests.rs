@@ -8,7 +8,6 @@ use mareedb_ipc::once::Sessions;
 use mareedb_ipc::testing::NodeInProcess;
 use std::net::SocketAddr;
 use tokio::io::AsyncWriteExt;
-use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 

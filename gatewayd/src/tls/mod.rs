@@ -1,6 +1,7 @@
 //! TLS for all ports and for connections to other nodes (docs/tls.md). The supervisor reads and validates the
 //! certificate files, and this module holds the active configuration.
 
+mod key_exchange;
 mod plaintext;
 mod read_ahead;
 
@@ -8,6 +9,7 @@ pub(crate) use plaintext::{PlaintextConnection, PlaintextKind, PlaintextStats};
 
 use crate::limits::rate::{RateLimit, network};
 use crate::workers::MovableStream;
+use key_exchange::KeyExchanges;
 use mareedb_api::ApiError;
 use mareedb_config::{Config, TlsMode};
 use mareedb_ipc::file_broker::Certificates;
@@ -26,7 +28,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 
 /// The first byte of a handshake.
@@ -91,8 +93,9 @@ pub(crate) struct Renewals((u64, u64));
 pub struct Tls {
     state: watch::Sender<State>,
     handshakes: RateLimit<(IpAddr, bool)>,
-    /// The threads that may compute key exchanges for clients, and separately for nodes.
-    key_exchanges: [Arc<Semaphore>; 2],
+    client_exchanges: KeyExchanges,
+    /// Nodes have their own queue, so that they can reconnect while thousands of clients do.
+    node_exchanges: KeyExchanges,
     pub(crate) failed_handshakes: AtomicU64,
     pub(crate) plain: Arc<PlaintextStats>,
 }
@@ -102,7 +105,8 @@ impl Default for Tls {
         Tls {
             state: watch::Sender::default(),
             handshakes: RateLimit::new(HANDSHAKES.0, HANDSHAKES.1),
-            key_exchanges: [(); 2].map(|()| Arc::new(Semaphore::new(1))),
+            client_exchanges: KeyExchanges::default(),
+            node_exchanges: KeyExchanges::default(),
             failed_handshakes: AtomicU64::new(0),
             plain: Arc::default(),
         }
@@ -110,9 +114,17 @@ impl Default for Tls {
 }
 
 impl Tls {
-    /// Sets the TLS mode, the cluster name and the number of concurrent key exchanges. Call this once.
+    /// Starts the threads for key exchanges if TLS is enabled.
+    pub(crate) fn start_threads(&self, config: &Config) -> io::Result<()> {
+        if config.tls.mode == TlsMode::Off {
+            return Ok(());
+        }
+        self.client_exchanges.start("tls-clients", config.server.gateway_workers.max(1))?;
+        self.node_exchanges.start("tls-nodes", 1)
+    }
+
+    /// Sets the TLS mode and the cluster name.
     pub(crate) fn configure(&self, config: &Config) {
-        self.key_exchanges[0].add_permits(config.server.gateway_workers.saturating_sub(1) as usize);
         self.state.send_modify(|state| {
             state.mode = config.tls.mode;
             state.cluster.clone_from(&config.cluster.name);
@@ -218,7 +230,10 @@ impl Tls {
         // SEC-6: up to this point, a silent client has cost nothing and holds no shared resource. Nodes are limited by
         // address, because they share their network with other hosts.
         let caller = (if is_node { from } else { network(from) }, is_node);
-        self.check_connected(handshake.io.get_ref())?;
+        let count_failure = |_: &io::Error| {
+            self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
+        };
+        check_connected(handshake.io.get_ref()).inspect_err(count_failure)?;
         let wait = self.handshakes.wait(&caller);
         if wait > HANDSHAKE_WAIT_MAX {
             return Err(io::Error::other("too many TLS handshakes from one address"));
@@ -227,35 +242,13 @@ impl Tls {
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
-        // LIVE-13: a key exchange and its signature take up to a millisecond, so they run beside the workers.
-        let turn = self.key_exchanges[usize::from(is_node)].clone().acquire_owned().await.map_err(io::Error::other)?;
-        self.check_connected(handshake.io.get_ref())?;
         let node = self.node().ok_or(io::ErrorKind::Unsupported)?;
         let config = if is_node { node.peers.clone() } else { node.for_client(&handshake.client_hello()) };
-        let exchanged = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
-            handshake.into_stream(config)
-        });
-        let stream = exchanged.await?.await.inspect_err(|_| {
-            self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
-        })?;
+        let exchanges = if is_node { &self.node_exchanges } else { &self.client_exchanges };
+        let exchange = move || check_connected(handshake.io.get_ref()).map(|()| handshake.into_stream(config));
+        let stream = async { exchanges.run(exchange).await??.await }.await.inspect_err(count_failure)?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| node.client_certificate(chain));
         Ok(Secured { socket: Box::new(stream), certificate, is_node })
-    }
-
-    /// SEC-6: fails if the client has closed the connection. On an overloaded node, clients time out and reconnect. Key
-    /// exchanges for their earlier connections would take the CPU time that the current ones need.
-    fn check_connected(&self, stream: &MovableStream) -> io::Result<()> {
-        let is_closed = match SockRef::from(&stream.fd()?).peek(&mut [MaybeUninit::uninit()]) {
-            Ok(bytes) => bytes == 0,
-            Err(error) => error.kind() != io::ErrorKind::WouldBlock,
-        };
-        planted!(AbandonedHandshakeContinued => return Ok(()));
-        if is_closed {
-            self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
-            return Err(io::ErrorKind::ConnectionAborted.into());
-        }
-        Ok(())
     }
 
     /// Performs the TLS handshake with another node. Only the first read reveals whether the peer accepted this node's
@@ -268,6 +261,17 @@ impl Tls {
         let certificate = presented.and_then(Certificate::read).ok_or(io::ErrorKind::InvalidData)?;
         Ok((Box::new(stream), certificate))
     }
+}
+
+/// SEC-6: fails if the client has closed the connection. On an overloaded node, clients time out and reconnect. Key
+/// exchanges for their earlier connections would take the CPU time that the current ones need.
+fn check_connected(stream: &MovableStream) -> io::Result<()> {
+    let is_closed = match SockRef::from(&stream.fd()?).peek(&mut [MaybeUninit::uninit()]) {
+        Ok(bytes) => bytes == 0,
+        Err(error) => error.kind() != io::ErrorKind::WouldBlock,
+    };
+    planted!(AbandonedHandshakeContinued => return Ok(()));
+    if is_closed { Err(io::ErrorKind::ConnectionAborted.into()) } else { Ok(()) }
 }
 
 pub(crate) fn needs_tls() -> ApiError {

@@ -4,6 +4,8 @@
 //! The bounds that storaged enforces when it applies an entry (on keys, values, outcomes and idempotency keys) are part
 //! of the log format. A node with different bounds would compute a different outcome from the same entry (DET-1).
 
+use crate::Ipc;
+
 /// Maximum key length. The storage engine cannot hold a longer key after escaping.
 pub const KEY_BYTES_MAX: usize = 32_000;
 /// Maximum value size.
@@ -38,3 +40,15 @@ pub const TTL_MS_MAX: u64 = 3_650 * 86_400_000;
 pub const ON_EXPIRY_BYTES_MAX: usize = 16 << 10;
 /// Maximum length of a user or role name.
 pub const USER_BYTES_MAX: usize = 64;
+
+impl Ipc {
+    /// Returns the size of the rings that each gateway worker adds.
+    pub fn worker_bytes(&self) -> u64 {
+        self.client_ring_bytes.saturating_add(self.read_ring_bytes).saturating_mul(2)
+    }
+
+    /// Returns the highest default number of gateway workers for a memory limit. It leaves seven eighths to other uses.
+    pub fn workers_within(&self, memory_bytes: u64) -> u64 {
+        (memory_bytes / 8 / self.worker_bytes().max(Ipc::default().worker_bytes())).max(1)
+    }
+}

@@ -282,17 +282,6 @@ pub struct Ipc {
     /// of the ring.
     pub read_ring_bytes: u64,
 }
-impl Ipc {
-    /// Returns the size of the rings that each gateway worker adds.
-    pub fn worker_bytes(&self) -> u64 {
-        self.client_ring_bytes.saturating_add(self.read_ring_bytes).saturating_mul(2)
-    }
-
-    /// Returns the highest default number of gateway workers for a memory limit. It leaves seven eighths to other uses.
-    pub fn workers_within(&self, memory_bytes: u64) -> u64 {
-        (memory_bytes / 8 / self.worker_bytes().max(Ipc::default().worker_bytes())).max(1)
-    }
-}
 impl Default for Ipc {
     fn default() -> Self {
         Ipc {

@@ -48,6 +48,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep_until};
 use workers::{Progress, Workers};
 
+/// Maximum time between iterations of the main loop, and therefore between heartbeats.
+const TICK: Duration = Duration::from_millis(40);
+/// Maximum time between iterations of a worker's loop. It is longer, because idle workers should cost little.
+const WORKER_TICK: Duration = Duration::from_millis(250);
+
 fn listener(fd: OwnedFd) -> Result<TcpListener, DaemonError> {
     let listener = std::net::TcpListener::from(fd);
     listener
@@ -156,7 +161,7 @@ async fn worker_loop(mut pump: Pump, doorbell: Doorbell, progress: Progress) -> 
     loop {
         progress.record(pump.check_time());
         match pump.turn()? {
-            true => wake_ups.next().await.map_err(DaemonError::with(ExitCode::Failed))?,
+            true => wake_ups.next(WORKER_TICK).await.map_err(DaemonError::with(ExitCode::Failed))?,
             false => tokio::task::yield_now().await,
         }
     }
@@ -190,12 +195,13 @@ async fn main_loop(
                 router.admission.reset_latencies();
             }
         }
-        // SUP-3: one hung worker stops the heartbeats, but slow workers need not all be quick at the same time.
+        let awake_us = pump.check_time();
+        // SUP-3: one hung worker stops the heartbeats, but slow workers need not all be on time at once.
         let progress_us = workers.slowest_progress_us()?;
-        if std::mem::replace(&mut last_progress_us, progress_us) != progress_us {
+        let are_on_time = Duration::from_micros(awake_us.saturating_sub(progress_us)) <= WORKER_TICK + TICK;
+        if std::mem::replace(&mut last_progress_us, progress_us) != progress_us || are_on_time {
             status_page.heartbeat();
         }
-        let awake_us = pump.check_time();
         // ONCE-2: connections that arrive after the stop are queued for the next gatewayd, which measures their wait
         // from this timestamp.
         if !*stop.borrow() {
@@ -214,7 +220,7 @@ async fn main_loop(
             continue;
         }
         tokio::select! {
-            woken = wake_ups.next() => woken.map_err(DaemonError::with(ExitCode::Failed))?,
+            woken = wake_ups.next(TICK) => woken.map_err(DaemonError::with(ExitCode::Failed))?,
             // Start draining. SIGTERM follows once the status page shows that the drain is complete.
             _ = drain_signal.recv() => {
                 let drain = if router.shutdown.start_drain() { drain } else { Duration::ZERO };

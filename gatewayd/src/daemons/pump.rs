@@ -12,8 +12,6 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
 
-/// Maximum time between the turns of a pump.
-const TICK: Duration = Duration::from_millis(40);
 /// Interval at which expired calls are dropped.
 const EXPIRY_INTERVAL_US: u64 = 250_000;
 /// Maximum number of messages to consume from one ring before moving to the next.
@@ -149,13 +147,13 @@ pub(crate) struct WakeUps {
 }
 
 impl WakeUps {
-    /// Waits for the doorbell or a queued message, but no longer than [`TICK`].
-    pub(crate) async fn next(&self) -> io::Result<()> {
+    /// Waits for the doorbell or a queued message, but no longer than `tick`.
+    pub(crate) async fn next(&self, tick: Duration) -> io::Result<()> {
         tokio::select! {
             // The registration is edge-triggered, so the doorbell need not be drained.
             ready = self.doorbell.readable() => ready?.clear_ready(),
             () = self.wake.notified() => {}
-            () = tokio::time::sleep(TICK) => {}
+            () = tokio::time::sleep(tick) => {}
         }
         Ok(())
     }

@@ -30,6 +30,7 @@ fn while_stopped(threads: &[Pid], work: impl FnOnce() + Send) {
     std::thread::scope(|scope| scope.spawn(trace).join().unwrap());
 }
 
+/// LIVE-13
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn live_13_a_leader_keeps_its_term_while_all_of_its_workers_are_blocked() {
     let testbed = test_cluster(3, "");
@@ -48,6 +49,7 @@ async fn live_13_a_leader_keeps_its_term_while_all_of_its_workers_are_blocked() 
     assert_eq!(term().await, before, "{}", follower.log_tail());
 }
 
+/// SUP-3
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sup_3_gatewayd_is_restarted_if_one_of_its_workers_hangs() {
     let testbed = healthy_three().await;

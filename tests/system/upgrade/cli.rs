@@ -78,6 +78,13 @@ fn collect_fields(json: &Value, path: &str, names: &mut BTreeSet<String>) {
     }
 }
 
+/// Reduces the table of elections to its header and its oldest row. Every cluster has a first election, but whether more
+/// follow, and why, depends on timing.
+fn first_election(table: &[u8]) -> Vec<u8> {
+    let mut lines = table.split_inclusive(|byte| *byte == b'\n');
+    [lines.next(), lines.next_back()].map(Option::unwrap_or_default).concat()
+}
+
 #[test]
 fn the_released_cli_works_with_new_nodes() {
     for released in Release::all().filter_map(|release| executables(release.version)) {
@@ -90,12 +97,16 @@ fn assert_same_output(released: &Path) {
     let run = async |testbed: &TestCluster, command: &str| {
         await_one_leader(testbed).await;
         let leader = testbed.cluster.leader().await.unwrap_or_default();
-        let output = Command::new(released.join("maree-db-cli"))
+        let mut output = Command::new(released.join("maree-db-cli"))
             .args(["--endpoint", &testbed.cluster.nodes[leader].grpc()])
             .args(command.split(' '))
             .env_remove("MAREEDB_ENDPOINT")
-            .output();
-        shape(&output.expect("the released CLI should run"))
+            .output()
+            .expect("the released CLI should run");
+        if command == "cluster elections" {
+            output.stdout = first_election(&output.stdout);
+        }
+        shape(&output)
     };
     block_on(async {
         let old = plain_test_cluster_of(released.join("maree-db-server"), 3, "");

@@ -112,8 +112,10 @@ async fn leadership_is_transferred_to_a_node_that_has_just_started() {
     let elections = elections(&testbed.cluster, "node2").await;
     let items = elections["items"].as_array().unwrap();
     for group in ["0", "1"] {
-        let newest = items.iter().find(|item| item["group"] == group).unwrap();
-        assert_eq!(newest["reason"], "node1 handed over", "{elections:#}");
+        let history: Vec<_> = items.iter().filter(|item| item["group"] == group).collect();
+        let predecessor = history[1]["leader"].as_str().unwrap();
+        assert_eq!(history[0]["leader"], "node2", "{elections:#}");
+        assert_eq!(history[0]["reason"], format!("{predecessor} handed over"), "{elections:#}");
     }
 }
 

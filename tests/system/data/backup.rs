@@ -1,7 +1,7 @@
 //! Tests backup and restore.
 
 use super::{ChildProcess, Protection, cli, cluster, cluster_with, run_ok};
-use crate::support::{TIMEOUT, cli_path};
+use crate::support::{TIMEOUT, await_json, cli_path};
 use futures::FutureExt;
 use mareedb_client::{Client, ErrorCode, backup, prefix, v1};
 use mareedb_testbed::cluster::Node;
@@ -39,7 +39,9 @@ async fn three_nodes_are_backed_up_under_load_and_restored_into_five() {
     db.put("timed", "").ttl(Duration::from_secs(600)).await.unwrap();
     let once = db.put("once", "").idempotency_key("order 17").await.unwrap();
     let cluster_id = db.watch(prefix("")).await.unwrap().cluster_id().to_owned();
-    let leader = old.cluster.nodes[old.cluster.leader().await.unwrap()].name.clone();
+    // A backup avoids the leader of the keys, which need not be the leader of the meta group.
+    let status = await_json(&old.cluster.nodes[0], "/v1/cluster", |it| it["groups"][1]["leader"].is_string()).await;
+    let leader = status["groups"][1]["leader"].as_str().unwrap();
     // Interrupt the backup and kill its source node. The backup must then resume from another node.
     let (halfway, source) = (Notify::new(), Cell::new(String::new()));
     let load = async {

@@ -220,7 +220,7 @@ fn await_daemons(node: &Node) {
 pub async fn await_one_leader(testbed: &TestCluster) {
     let has_one_leader = |status: &Value| {
         let groups = status["groups"].as_array().expect("the status should list the groups");
-        groups.iter().all(|group| group["leader"] == groups[0]["leader"])
+        groups.iter().all(|group| group["leader"].is_string() && group["leader"] == groups[0]["leader"])
     };
     await_status(testbed, has_one_leader).await;
 }

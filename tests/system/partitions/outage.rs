@@ -1,7 +1,7 @@
 //! Tests what a spread cluster serves while groups have lost their majority, and how they are recovered.
 
 use super::leases::{grant, put_with};
-use super::{await_partitions, cli, client_at, run_ok};
+use super::{are_stable, await_partitions, cli, client_at, run_ok};
 use crate::cluster::healing::await_success;
 use crate::support::{TIMEOUT, TestCluster, healthy, poll_until, test_cluster, test_cluster_at};
 use mareedb_api::v1::{self, PartitionStatus};
@@ -169,6 +169,22 @@ async fn a_cluster_that_loses_three_of_five_nodes_is_recovered_group_by_group() 
     await_output(&nodes[2], &["cluster", "status"], "REPLICAS_MISSING").await;
     assert_eq!(client.delete_range(prefix("n")).await.unwrap(), 1);
     assert_eq!(client.count(prefix("")).await.unwrap(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn part_9_a_follower_shows_no_leader_that_has_lost_its_majority() {
+    let mut testbed = healthy(test_cluster(5, "")).await;
+    let nodes = &mut testbed.cluster.nodes;
+    run_ok(&nodes[0], &["partition", "split", "m"]);
+    run_ok(&nodes[0], &["partition", "move", "2", "--leader", "node1"]);
+    let is_placed =
+        |all: &[PartitionStatus]| all.len() == 2 && are_stable(all) && all[1].leader.as_deref() == Some("node1");
+    await_partitions(&nodes[1], "the leader", is_placed).await;
+    // The write wakes the follower, which then has a view of its own.
+    client_at(&nodes[1]).put("z", "kept").await.unwrap();
+    await_output(&nodes[1], &["get", "z", "--stale"], "kept").await;
+    nodes[2..].iter_mut().for_each(|node| node.kill9().unwrap());
+    await_partitions(&nodes[1], "no leader", |all| all[1].state == "no_leader").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

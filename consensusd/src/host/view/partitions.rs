@@ -3,6 +3,7 @@
 
 use super::{Sources, group, local};
 use crate::members::{Metadata, PartitionRecord, ReplicaAssignment, Role};
+use crate::replica::Replica;
 use crate::rpc::peers::OFFLINE_MS;
 use mareedb_ipc::wire::partition::PartitionView;
 use mareedb_ipc::wire::stable::log::KeyRange;
@@ -33,12 +34,30 @@ fn supersedes_report(view: &GroupView, replica: ReplicaId, reported_term: Option
     is_member && reported_term.is_none_or(|term| view.term > term || (view.term == term && view.leader.is_some()))
 }
 
+/// Whether a majority of the voters that a local replica knows is online.
+fn has_online_majority(sources: &Sources<'_>, replica: &Replica) -> bool {
+    let members = replica.raft().members();
+    let is_online = |id| {
+        id == replica.id()
+            || members
+                .location(id)
+                .is_some_and(|location| sources.peers.is_online(&sources.addresses.resolve(location), sources.now))
+    };
+    members.is_majority(is_online)
+}
+
 fn view(sources: &Sources<'_>, id: GroupId, record: &PartitionRecord) -> GroupView {
     let own = sources.replicas.get(&id);
     let (last, current) = (sources.leaders.last(id), sources.leaders.current(id, sources.now, OFFLINE_MS));
     let votes = |it: &ReplicaAssignment| last.map_or(it.role == Role::Voter, |report| report.is_voter(it.id));
     let newest = own.filter(|own| !own.raft().is_asleep()).and_then(|own| {
-        Some(group(sources, id, own)).filter(|view| supersedes_report(view, own.id(), last.map(|report| report.term)))
+        let mut view = group(sources, id, own);
+        // PART-9: a follower keeps its leader until the next election, which needs a majority. A leader that still has
+        // one also reports, even if this node cannot reach the other voters.
+        if current.is_none() && view.leader != sources.me.id && !has_online_majority(sources, own) {
+            (view.leader, view.quorum_ok) = (None, false);
+        }
+        Some(view).filter(|view| supersedes_report(view, own.id(), last.map(|report| report.term)))
     });
     let view = newest.unwrap_or_else(|| GroupView {
         id,

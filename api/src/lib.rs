@@ -55,6 +55,8 @@ pub const EXPIRES_HEADER: &str = "mareedb-expires-unix-ms";
 pub const LEASE_HEADER: &str = "mareedb-lease";
 /// Header with the age of a possibly stale response, in milliseconds.
 pub const AGE_HEADER: &str = "mareedb-age-ms";
+/// Header that is 1 if a stale range is not a snapshot, and absent otherwise.
+pub const MIXED_REVISIONS_HEADER: &str = "mareedb-mixed-revisions";
 /// Header with the idempotency key of a REST write, which makes the write safe to retry.
 pub const IDEMPOTENCY_HEADER: &str = "idempotency-key";
 /// Header with the client's signature of a REST write in BFT mode.

@@ -20,6 +20,9 @@ use std::pin::Pin;
 use tokio::time::timeout;
 use tonic::Streaming;
 
+const MIXED_NOTE: &str = "note: the result is not a snapshot, because a group has lost its majority. It may include a \
+                          write without an earlier one.\n";
+
 /// List the keys with a prefix.
 #[derive(Args)]
 pub struct Scan {
@@ -62,13 +65,17 @@ impl Scan {
             ..v1::RangeRequest::default()
         };
         if self.count {
-            return count(&connection, &request, format).await;
+            return count(&connection, &request, &self.freshness, format).await;
         }
         let (mut page, mut pages) = open(&connection, &request).await?;
         self.freshness.warn_if_stale(page.as_ref().and_then(|page| page.age_ms));
-        let mut pages_shown = 0_u64;
+        let (mut pages_shown, mut is_mixed) = (0_u64, false);
         let mut leader: Pin<Box<dyn Future<Output = String>>> = Box::pin(pending());
         while let Some(current) = page {
+            if current.mixed_revisions && !is_mixed {
+                is_mixed = true;
+                output::to_stderr(MIXED_NOTE);
+            }
             for item in &current.items {
                 self.show(item, format)?;
             }
@@ -115,12 +122,21 @@ impl Scan {
     }
 }
 
-async fn count(connection: &Connection, request: &v1::RangeRequest, format: Format) -> Result<Exit, Failure> {
+async fn count(
+    connection: &Connection,
+    request: &v1::RangeRequest,
+    freshness: &Freshness,
+    format: Format,
+) -> Result<Exit, Failure> {
     let counted = connection.call(Repeat::Read, |channel, timeout_ms| {
         let request = v1::RangeRequest { timeout_ms, ..request.clone() };
         async move { Connection::kv(channel).count(request).await }
     });
     let counted = counted.await?.into_inner();
+    freshness.warn_if_stale(counted.age_ms);
+    if counted.mixed_revisions {
+        output::to_stderr(MIXED_NOTE);
+    }
     match format {
         Format::Table => output::line(&counted.count.to_string()),
         Format::Json => output::json(&CountAnswer::from(counted)),

@@ -192,18 +192,15 @@ impl RemainingRange {
         };
         let limit = kv.router.page_items(left);
         let page = kv.page_with_deadline(caller, &request, limit, deadline).await?;
+        let mixed_revisions = page.is_mixed();
         let bytes: usize = page.items.iter().map(approximate_bytes).sum();
         let left = left.saturating_sub(page.items.len() as u64);
         let remaining = page.next.filter(|_| left > 0).map(|next| {
             crate::service::kv::continue_at(&mut request, page.next_revision, next);
             RemainingRange { request, left, last_page_bytes: Some(bytes) }
         });
-        let response = v1::RangeResponse {
-            items: page.items,
-            revision: page.revision,
-            age_ms: page.age_ms,
-            mixed_revisions: page.next_revision != page.revision,
-        };
+        let response =
+            v1::RangeResponse { items: page.items, revision: page.revision, age_ms: page.age_ms, mixed_revisions };
         Ok((response, remaining))
     }
 }

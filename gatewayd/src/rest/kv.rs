@@ -19,8 +19,8 @@ use mareedb_api::rest::{
     TxnAnswer, TxnBody, Versions, decode_key,
 };
 use mareedb_api::{
-    AGE_HEADER, ApiError, EXPIRES_HEADER, ErrorCode, IDEMPOTENCY_HEADER, LEASE_HEADER, REVISION_HEADER,
-    SIGNATURE_HEADER, v1,
+    AGE_HEADER, ApiError, EXPIRES_HEADER, ErrorCode, IDEMPOTENCY_HEADER, LEASE_HEADER, MIXED_REVISIONS_HEADER,
+    REVISION_HEADER, SIGNATURE_HEADER, v1,
 };
 use prost::Message;
 
@@ -186,6 +186,11 @@ fn number_headers<const N: usize>(all: [(&'static str, Option<u64>); N]) -> Head
     given.collect()
 }
 
+/// Builds the headers that describe how stale a range is.
+fn staleness_headers(age_ms: Option<u64>, is_mixed: bool) -> HeaderMap {
+    number_headers([(AGE_HEADER, age_ms), (MIXED_REVISIONS_HEADER, is_mixed.then_some(1))])
+}
+
 pub(super) async fn delete_range(
     Context(app, caller): Context,
     params: Params,
@@ -296,7 +301,8 @@ pub(super) async fn list(Context(app, caller): Context, params: Params) -> Resul
         params.finish()?;
         if counts {
             let count = Box::pin(app.services.kv.count(&caller, request)).await?;
-            return Ok(([revision_header(count.revision)], json(&CountAnswer::from(count))).into_response());
+            let staleness = staleness_headers(count.age_ms, count.mixed_revisions);
+            return Ok(([revision_header(count.revision)], staleness, json(&CountAnswer::from(count))).into_response());
         }
         if let Some(token) = token {
             let (revision, next) = token::read(&token)?;
@@ -304,6 +310,7 @@ pub(super) async fn list(Context(app, caller): Context, params: Params) -> Resul
         }
         let limit = app.router.page_items(request.limit);
         let page = app.services.kv.page(&caller, &request, limit).await?;
+        let is_mixed = page.is_mixed();
         let Page { items, revision, next_revision, next, age_ms } = page;
         let token = next.map(|next| token::write(next_revision, &next));
         let encoding = params.encoding();
@@ -313,7 +320,7 @@ pub(super) async fn list(Context(app, caller): Context, params: Params) -> Resul
             Ok(Json::of(&document))
         });
         let document = document.await?.map_err(not_text)?;
-        Ok(([revision_header(revision)], number_headers([(AGE_HEADER, age_ms)]), document).into_response())
+        Ok(([revision_header(revision)], staleness_headers(age_ms, is_mixed), document).into_response())
     };
     app.measure(&operation::RANGE, response).await
 }

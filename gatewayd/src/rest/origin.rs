@@ -8,7 +8,9 @@ use crate::router::Router;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use mareedb_api::{AGE_HEADER, ApiError, EXPIRES_HEADER, ErrorCode, LEASE_HEADER, REVISION_HEADER};
+use mareedb_api::{
+    AGE_HEADER, ApiError, EXPIRES_HEADER, ErrorCode, LEASE_HEADER, MIXED_REVISIONS_HEADER, REVISION_HEADER,
+};
 use mareedb_planted::planted;
 use std::net::IpAddr;
 
@@ -42,7 +44,10 @@ pub(crate) fn allowed_origin<'a>(router: &Router, headers: &'a HeaderMap) -> Opt
 pub(crate) fn add_cors_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.append(header::VARY, HeaderValue::from_static("origin"));
-    let exposed = format!("etag, retry-after, {REVISION_HEADER}, {AGE_HEADER}, {EXPIRES_HEADER}, {LEASE_HEADER}");
+    let exposed = format!(
+        "etag, retry-after, {REVISION_HEADER}, {AGE_HEADER}, {EXPIRES_HEADER}, {LEASE_HEADER}, \
+         {MIXED_REVISIONS_HEADER}"
+    );
     if let Ok(exposed) = HeaderValue::try_from(exposed) {
         headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, exposed);
     }

@@ -110,6 +110,7 @@ async fn part_6_without_a_quorum_a_range_with_bounded_staleness_is_a_snapshot() 
     write_and_apply("z").await;
     assert_eq!(read(&bounded).await.items.len(), 2);
     assert!(age_ms(node, "consistency=stale").await.is_some());
+    assert!(!is_mixed(node, "consistency=stale").await);
     let listed = Instant::now();
     // The node has these writes, but cannot know whether it has all earlier ones.
     write_and_apply("b").await;
@@ -125,7 +126,19 @@ async fn part_6_without_a_quorum_a_range_with_bounded_staleness_is_a_snapshot() 
     let rejected = node.client().get("/v1/kv?max_staleness_ms=1&timeout_ms=300").await.unwrap().json();
     assert_eq!(rejected["code"], "NOT_READY", "{rejected}");
     assert_eq!(read(&stale).await.items.len(), 4);
-    assert!(age_ms(node, "consistency=stale").await.is_some());
+    for query in ["consistency=stale", "consistency=stale&count=true"] {
+        assert!(age_ms(node, query).await.is_some() && is_mixed(node, query).await, "{query}");
+    }
+    assert!(!is_mixed(node, "max_staleness_ms=3600000").await);
+    assert!(run_ok(node, &["scan", "--stale"]).contains("not a snapshot"));
+    assert!(run_ok(node, &["scan", "--stale", "--count"]).contains("not a snapshot"));
+}
+
+/// Returns whether a range of all keys reports that it is not a snapshot.
+async fn is_mixed(node: &Node, query: &str) -> bool {
+    let response = node.client().get(&format!("/v1/kv?{query}")).await.unwrap();
+    assert_eq!(response.status, 200, "{response:?}");
+    response.headers.contains_key("mareedb-mixed-revisions")
 }
 
 /// Returns the age that a range of all keys reports.

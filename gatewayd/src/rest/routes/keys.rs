@@ -84,6 +84,12 @@ const AGE: Parameter = header(
     "For a read that may be stale, the response includes all writes acknowledged at least this many milliseconds ago. \
      Absent if the age is unknown.",
 );
+const MIXED_REVISIONS: Parameter = header(
+    "Mareedb-Mixed-Revisions",
+    INTEGER,
+    "1 if a stale range across partitions is not a snapshot, because a group has lost its majority. It may then show a \
+     write without an earlier one. Absent otherwise.",
+);
 const RETAINED_PREFIX: Parameter =
     query("prefix", STRING, "The prefix, percent-encoded, of up to 256 bytes.").required();
 const NOT_FOUND: Status = Status(404, "NOT_FOUND: the key does not exist.");
@@ -136,7 +142,11 @@ pub(super) fn routes() -> Vec<Route> {
                         "version": 1}], "next_page_token": null, "revision": "470707320420564992"}"#,
                 )],
             )
-            .response_headers(&[header("Mareedb-Revision", REVISION, "The revision that was read."), AGE])
+            .response_headers(&[
+                header("Mareedb-Revision", REVISION, "The revision that was read."),
+                AGE,
+                MIXED_REVISIONS,
+            ])
             .statuses(&[COMPACTED, UNSUPPORTED, UNAVAILABLE]),
         route(Method::GET, "/v1/kv/", operation::RANGE, kv::list),
         route(Method::DELETE, "/v1/kv", operation::DELETE_RANGE, kv::delete_range)

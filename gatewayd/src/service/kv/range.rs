@@ -31,6 +31,13 @@ pub struct Page {
     pub age_ms: Option<u64>,
 }
 
+impl Page {
+    /// Returns whether the page is not a snapshot, so that its items may be newer than its revision.
+    pub(crate) fn is_mixed(&self) -> bool {
+        self.next_revision != self.revision
+    }
+}
+
 /// Returns the start and end of a range. An empty end means the end of the key space.
 pub(super) fn bounds(
     at: Arguments<'_>,
@@ -161,7 +168,7 @@ impl KvService {
     pub async fn count(&self, caller: &Caller, mut request: v1::RangeRequest) -> Result<v1::CountResponse, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
         (request.keys_only, request.order, request.after) = (true, v1::Order::Key.into(), None);
-        let mut count = 0;
+        let (mut count, mut mixed_revisions, mut first) = (0, false, None);
         loop {
             let page = self.page_with_deadline(caller, &request, self.router.page_items(0), deadline).await.map_err(
                 |error| match count {
@@ -174,10 +181,15 @@ impl KvService {
                 },
             )?;
             count += page.items.len() as u64;
+            mixed_revisions |= page.is_mixed();
+            let (revision, age_ms) = *first.get_or_insert((page.revision, page.age_ms));
+            // Without a common revision, a later page may come from an older replica.
+            let age_ms = if page.is_mixed() { age_ms.zip(page.age_ms).map(|(a, b)| a.max(b)) } else { age_ms };
+            first = Some((revision, age_ms));
             match page.next {
                 Some(next) => continue_at(&mut request, page.next_revision, next),
                 None => {
-                    return Ok(v1::CountResponse { count, revision: page.revision });
+                    return Ok(v1::CountResponse { count, revision, age_ms, mixed_revisions });
                 }
             }
         }

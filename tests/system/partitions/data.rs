@@ -193,3 +193,25 @@ async fn partitions_split_by_size_when_enabled_and_an_import_spans_them() {
     assert_eq!(items.len(), 100);
     assert!(items.iter().enumerate().all(|(index, item)| item.value.len() == 3_000 + index * 20 && item.version == 2));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_writes_nothing_if_an_on_expiry_crosses_a_boundary() {
+    let testbed = healthy(test_cluster(1, "")).await;
+    let node = &testbed.cluster.nodes[0];
+    run_ok(node, &["partition", "split", "m"]);
+    let line = |(key, target): (&str, &str)| {
+        serde_json::json!({ "key": key, "value": "1", "ttl_ms": 600_000, "on_expiry": { "key": target } }).to_string()
+    };
+    // The last entry has neither the longest key nor the longest target.
+    let lines = [("a/long", "b/long"), ("z/1", "n/1"), ("c/1", "a/1"), ("x", "d")].map(line);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let path = file.path().to_str().unwrap();
+    std::fs::write(path, lines.join("\n")).unwrap();
+    for arguments in [&["import", path, "--dry-run"][..], &["import", path][..]] {
+        let (code, text) = cli(node, arguments);
+        assert!(code != 0 && text.contains(":4: on_expiry must write to the same partition"), "{text}");
+    }
+    assert_eq!(client_at(node).count(prefix("")).await.unwrap(), 0);
+    std::fs::write(path, lines[..3].join("\n")).unwrap();
+    assert!(run_ok(node, &["import", path]).contains("imported 3 keys"));
+}

@@ -139,7 +139,14 @@ fn missing(moment: &v1::BackupMoment) -> Vec<String> {
     keys.chain(moment.etcd_missing.then(|| "the etcd key space".into())).collect()
 }
 
+/// Returns the number of partitions that a restore creates, and the number of users in a backup.
+fn partitions_and_users(moment: &v1::BackupMoment) -> (u64, u64) {
+    let policy = <v1::Policy as prost::Message>::decode(moment.policy.clone()).unwrap_or_default();
+    (moment.partitions.len().max(1) as u64, policy.users.len() as u64)
+}
+
 fn summary_json(path: &Path, Summary { moment, counts, resumed_at }: &Summary) -> serde_json::Value {
+    let (partitions, users) = partitions_and_users(moment);
     serde_json::json!({
         "file": path.to_string_lossy(),
         "cluster_id": moment.cluster_id,
@@ -148,6 +155,8 @@ fn summary_json(path: &Path, Summary { moment, counts, resumed_at }: &Summary) -
         "taken_unix_ms": moment.taken_unix_ms,
         "keys": counts.keys,
         "leases": counts.leases,
+        "partitions": partitions,
+        "users": users,
         "data_bytes": counts.data_bytes,
         "file_bytes": counts.file_bytes,
         "resumed_at_record": resumed_at,
@@ -171,9 +180,15 @@ fn summary_text(label: &str, path: &Path, Summary { moment, counts, resumed_at }
         let (keys, leases) = (counted(counts.etcd_keys, "key"), counted(counts.etcd_leases, "lease"));
         format!("\netcd key space: {keys}, {leases}, as of revision {revision}")
     });
+    let contents = match partitions_and_users(moment) {
+        (1, 0) => String::new(),
+        (partitions, users) => {
+            format!("\nthe backup has {} and {}", counted(partitions, "partition"), counted(users, "user"))
+        }
+    };
     let lacks = missing(moment).iter().map(|keys| format!("\nPARTIAL: it lacks {keys}")).collect::<Vec<_>>().concat();
     format!(
-        "{label}: {}, {}, {}, {}\nas of {}, revision {}, taken from {} in cluster {}{etcd}{resumed}{lacks}",
+        "{label}: {}, {}, {}, {}\nas of {}, revision {}, taken from {} in cluster {}{contents}{etcd}{resumed}{lacks}",
         path.display(),
         counted(counts.keys, "key"),
         counted(counts.leases, "lease"),

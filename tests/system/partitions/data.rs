@@ -142,6 +142,7 @@ async fn a_split_is_transparent_except_for_cross_partition_transactions() {
     client.put("z/leased", "1").lease(&lease).await.unwrap();
     let summary = run_ok(&nodes[1], &["backup", &file]);
     assert!(summary.contains(" keys, 1 lease, "), "{summary}");
+    assert!(summary.contains("the backup has 3 partitions and "), "{summary}");
     let all = client.list(prefix("k/")).await.unwrap().items;
 
     // LIVE-8: a sleeping partition also gets a new leader. Close the watches first, because they keep partitions awake.

@@ -181,19 +181,27 @@ impl RemainingRange {
     ) -> Result<(v1::RangeResponse, Option<RemainingRange>), ApiError> {
         let RemainingRange { mut request, left, last_page_bytes } = self;
         let deadline = kv.router.deadline(request.timeout_ms)?;
-        // Once a stream has started, it waits for capacity instead of failing or reading a page that it cannot send.
-        // The page acquires its own capacity after this reservation is released.
-        let _capacity = match last_page_bytes {
-            None => None,
-            Some(bytes) => {
-                let capacity = responses::wait_for_capacity(&kv.router.response_bytes, bytes, deadline).await;
-                Some(capacity.ok_or_else(responses::no_capacity)?)
+        let (limit, mut expected_bytes) = (kv.router.page_items(left), last_page_bytes);
+        let (page, bytes) = loop {
+            // Once a stream has started, it waits for capacity instead of failing. It holds no page meanwhile, so one
+            // that turns out to be too large is read again.
+            let capacity = match expected_bytes {
+                None => None,
+                Some(bytes) => {
+                    let capacity = responses::wait_for_capacity(&kv.router.response_bytes, bytes, deadline).await;
+                    Some(capacity.ok_or_else(responses::no_capacity)?)
+                }
+            };
+            let page = kv.page_with_deadline(caller, &request, limit, deadline).await?;
+            let bytes = encoded_bytes(&page.items);
+            let Some(capacity) = capacity else { break (page, bytes) };
+            if let Some(capacity) = capacity.grown_to(bytes) {
+                capacity.pass_to_next_frame();
+                break (page, bytes);
             }
+            expected_bytes = Some(bytes);
         };
-        let limit = kv.router.page_items(left);
-        let page = kv.page_with_deadline(caller, &request, limit, deadline).await?;
         let mixed_revisions = page.is_mixed();
-        let bytes: usize = page.items.iter().map(approximate_bytes).sum();
         let left = left.saturating_sub(page.items.len() as u64);
         let remaining = page.next.filter(|_| left > 0).map(|next| {
             crate::service::kv::continue_at(&mut request, page.next_revision, next);
@@ -205,10 +213,10 @@ impl RemainingRange {
     }
 }
 
-/// Returns the approximate encoded size of an item.
-fn approximate_bytes(item: &v1::Item) -> usize {
-    const NUMBERS: usize = 40;
-    item.key.len() + item.value.len() + NUMBERS
+/// Returns the encoded size of a page's items.
+fn encoded_bytes(items: &[v1::Item]) -> usize {
+    const ITEMS_FIELD: u32 = 1;
+    prost::encoding::message::encoded_len_repeated(ITEMS_FIELD, items)
 }
 
 /// Converts an error that tonic raised before calling a handler into an API error. This covers oversized or malformed

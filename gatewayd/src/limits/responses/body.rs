@@ -257,7 +257,8 @@ impl Outgoing {
         if data.is_empty() {
             return true;
         }
-        let capacity = self.capacity.take();
+        let passed = || CLIENT.try_with(|client| client.stream.as_ref()?.next_frame.take()).ok().flatten();
+        let capacity = self.capacity.take().or_else(|| passed().filter(|capacity| capacity.bytes >= data.len()));
         let capacity = capacity.or_else(|| match &self.backlog {
             Some(backlog) => ResponseCapacity::for_watch(&self.budget, &self.connection, backlog, data.len()),
             None => self.kind.reserve(&self.budget, &self.connection, data.len()),

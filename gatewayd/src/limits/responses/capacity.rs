@@ -112,6 +112,26 @@ impl ResponseCapacity {
             }
         })
     }
+
+    /// Extends the capacity of a read to a response of `bytes`. Releases it if the difference does not fit.
+    pub(crate) fn grown_to(mut self, bytes: usize) -> Option<ResponseCapacity> {
+        let missing = bytes.saturating_add(OVERHEAD_BYTES).saturating_sub(self.bytes);
+        if missing > 0 {
+            let mut more = self.kind.reserve(&self.budget, &self.connection, missing)?;
+            self.bytes += std::mem::take(&mut more.bytes);
+        }
+        Some(self)
+    }
+
+    /// Leaves the capacity to the next frame of this task's HTTP/2 stream. If it were released and reserved again,
+    /// another thread could take it in between.
+    pub(crate) fn pass_to_next_frame(self) {
+        let _ = CLIENT.try_with(|client| {
+            if let Some(stream) = &client.stream {
+                stream.next_frame.set(Some(self));
+            }
+        });
+    }
 }
 
 impl Drop for ResponseCapacity {
@@ -125,7 +145,7 @@ impl Drop for ResponseCapacity {
 }
 
 /// Waits until `deadline` to reserve capacity for a read that has yet to run. The response makes its own reservation
-/// after this one is dropped.
+/// unless this one is [passed to it](ResponseCapacity::pass_to_next_frame).
 pub(crate) async fn wait_for_capacity(
     budget: &Arc<ByteBudget>,
     bytes: usize,

@@ -107,6 +107,8 @@ pub(super) struct Stream {
     pub(super) stuck_since: Cell<Option<Instant>>,
     /// Set if the stream is a watch.
     pub(super) backlog: OnceCell<Arc<Backlog>>,
+    /// The capacity that the producer of the body has reserved for its next frame.
+    pub(super) next_frame: Cell<Option<ResponseCapacity>>,
 }
 
 /// Response chunks that hyper holds but has not yet written to the socket.

@@ -203,6 +203,29 @@ async fn a_wait_for_capacity_ends_with_a_release_or_at_its_deadline() {
 }
 
 #[tokio::test]
+async fn no_other_response_can_take_the_capacity_for_which_a_page_has_waited() {
+    let (watchdog, budget) = (Watchdog::new(LATER), budget_for(BYTES));
+    on_stream(&watchdog, async {
+        let mut range = ResponseBody::with_capacity(pages(&[BYTES]), &budget, ResponseKind::Read).unwrap();
+        wait_for_capacity(&budget, BYTES, Instant::now()).await.unwrap().pass_to_next_frame();
+        assert!(!budget.reserve(1, budget.max()));
+        assert_eq!(chunk(&mut range).await.len(), CHUNK_BYTES);
+        drop(range);
+        assert!(!budget.is_full(BYTES));
+    })
+    .await;
+}
+
+#[test]
+fn the_capacity_of_a_page_grows_within_the_share_of_its_connection() {
+    let budget = ByteBudget::new(4 * SHARES * BYTES);
+    let grown_to = |bytes| ResponseKind::Read.reserve_for_client(&budget, BYTES).unwrap().grown_to(bytes);
+    assert!(grown_to(3 * BYTES).is_some_and(|capacity| capacity.bytes > 3 * BYTES));
+    assert!(grown_to(5 * BYTES).is_none());
+    assert!(budget.reserve(budget.max(), budget.max()), "all capacity should have been released");
+}
+
+#[tokio::test]
 async fn a_connection_with_an_unread_response_is_closed() {
     let watchdog = Watchdog::new(SOON);
     let served = watchdog.serve(async {

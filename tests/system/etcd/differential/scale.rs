@@ -11,6 +11,7 @@ use mareedb_api::etcd as pb;
 use mareedb_api::keys::{after_prefix, next_key};
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request;
+use tonic::Code;
 
 fn prefix(prefix: &str) -> pb::RangeRequest {
     pb::RangeRequest { key: bytes(prefix), range_end: after_prefix(prefix.as_bytes()), ..Default::default() }
@@ -38,6 +39,8 @@ impl Round<'_> {
         let sent = calls.iter().zip(clients.iter().cycle()).map(|(call, client)| call.send(client));
         let mut served = Vec::new();
         for (call, outcome) in calls.iter().zip(join_all(sent).await) {
+            let is_shed = |(code, text): &(Code, String)| *code == Code::Unavailable || text.contains("many requests");
+            assert!(!outcome.as_ref().is_err_and(is_shed), "a concurrent call was not served: {outcome:?}");
             let Ok(mut response) = outcome else { continue };
             served.push((response.header().unwrap().revision, call, response));
         }

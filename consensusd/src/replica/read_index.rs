@@ -11,7 +11,6 @@ use crate::rpc::round_trips::Distance;
 use crate::rt;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::{LogPosition, ReplicaId};
 use mareedb_planted::planted;
@@ -158,7 +157,7 @@ impl Voters {
         let campaign = VoteRequest::campaign(term, own.to, None);
         loop {
             let request = Request::PreVote(campaign.clone());
-            let call = self.rpc.call(PeerChannel::Peer, &addr, route, request);
+            let call = self.rpc.call_idempotent(&addr, route, request);
             match rt::timeout(attempt_timeout, call).await {
                 Ok(Ok(Response::Vote(response))) => return (voter, response.vote.term),
                 Ok(_) => rt::sleep(RETRY_DELAY).await,

@@ -40,6 +40,10 @@ const RESPONSES_MAX: usize = 2 * IN_FLIGHT_MAX;
 /// The time within which the bulk connection is normally established after the peer connection.
 const BULK_CONNECT_GRACE: Duration = Duration::from_secs(1);
 
+/// The delay before [`PeerRpc::call_idempotent`] first repeats a request, within a region and beyond it.
+const REPEAT_DELAY: Duration = Duration::from_millis(50);
+const REMOTE_REPEAT_DELAY: Duration = Duration::from_millis(400);
+
 /// The reason a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RpcError {
@@ -202,16 +206,35 @@ impl PeerRpc {
         route: Route,
         request: Request,
     ) -> Result<Response, RpcError> {
+        let mut pending = self.start_call(channel, addr, route)?;
+        self.push(channel, addr, &Frame::Request { route, call: pending.call, request })?;
+        pending.response().await
+    }
+
+    /// Like [`PeerRpc::call`] on the peer channel, but repeats the request at growing intervals until the first response.
+    ///
+    /// LIVE-1: the response travels on the peer's own connection to this node. The peer drops it if that connection is
+    /// not up yet, for example after a gatewayd has restarted, and nothing tells this node.
+    ///
+    /// # Errors
+    /// See [`PeerRpc::call`].
+    pub async fn call_idempotent(&self, addr: &str, route: Route, request: Request) -> Result<Response, RpcError> {
+        let mut pending = self.start_call(PeerChannel::Peer, addr, route)?;
+        let frame = Frame::Request { route, call: pending.call, request };
+        let mut delay = if self.distance() == Distance::Remote { REMOTE_REPEAT_DELAY } else { REPEAT_DELAY };
+        loop {
+            self.push(PeerChannel::Peer, addr, &frame)?;
+            if let Ok(result) = rt::timeout(delay, pending.response()).await {
+                return result;
+            }
+            delay = delay.saturating_mul(2);
+        }
+    }
+
+    fn start_call<'a>(&'a self, channel: PeerChannel, addr: &'a str, route: Route) -> Result<Pending<'a>, RpcError> {
         let (reply, response) = oneshot::channel();
         let call = self.add_call(channel, addr, route, Reply::Once(reply))?;
-        let guard = CallGuard { rpc: self, call };
-        self.push(channel, addr, &Frame::Request { route, call, request })?;
-        let response = response.await.unwrap_or_else(|_| Err(RpcError::Broken(addr.to_owned())));
-        drop(guard);
-        match response? {
-            Response::Rejected(reason) => Err(RpcError::Rejected(reason)),
-            response => Ok(response),
-        }
+        Ok(Pending { rpc: self, addr, call, response })
     }
 
     /// Returns the channel for sending a snapshot to `addr`, which is the bulk channel if it is available.
@@ -499,63 +522,27 @@ impl Drop for StreamCall {
     }
 }
 
-/// A guard that removes a call once it has completed or been cancelled.
-struct CallGuard<'a> {
+/// A call that awaits its only response. Dropping it removes the call.
+struct Pending<'a> {
     rpc: &'a PeerRpc,
+    addr: &'a str,
     call: u64,
+    response: oneshot::Receiver<Result<Response, RpcError>>,
 }
-impl Drop for CallGuard<'_> {
+impl Pending<'_> {
+    /// Waits for the response. Cancelling this future loses nothing.
+    async fn response(&mut self) -> Result<Response, RpcError> {
+        match (&mut self.response).await.map_err(|_| RpcError::Broken(self.addr.to_owned()))?? {
+            Response::Rejected(reason) => Err(RpcError::Rejected(reason)),
+            response => Ok(response),
+        }
+    }
+}
+impl Drop for Pending<'_> {
     fn drop(&mut self) {
         self.rpc.inner.lock().calls.remove(&self.call);
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::testing;
-    use mareedb_ipc::testing::NodeInProcess;
-
-    /// Otherwise a stream would stay on the peer channel as long as the connection.
-    #[test]
-    fn streams_move_to_the_bulk_channel_once_it_connects() {
-        let node = NodeInProcess::small("{}");
-        let (rpc, route) = testing::rpc(&node);
-        let open = || rpc.open_stream("a", route, Duration::MAX).unwrap();
-        let peer = testing::hello("a", "0.2.0");
-        let (early, mut responses) = open();
-        assert_eq!((early.channel, early.is_numbered), (PeerChannel::Peer, false));
-        rpc.peer_up("a", &peer);
-        let end = responses.try_recv().expect("the stream should close once the peer's release is known");
-        assert_eq!(end.err(), Some(RpcError::Broken("a".into())));
-        rpc.bulk_down("a");
-        let (soon, _responses) = open();
-        assert_eq!((soon.channel, soon.is_numbered), (PeerChannel::Bulk, true));
-        let long_ago = rt::now().checked_sub(BULK_CONNECT_GRACE);
-        let since = |at| rpc.inner.lock().bulk_down.insert("a".into(), at);
-        since(long_ago.expect("the uptime should exceed the grace period"));
-        let (meanwhile, mut responses) = open();
-        assert_eq!(meanwhile.channel, PeerChannel::Peer, "there is no bulk connection");
-        rpc.bulk_up("a");
-        assert!(responses.try_recv().is_ok(), "the stream closes once the bulk connection is up");
-        since(long_ago.unwrap());
-        rpc.peer_up("a", &peer);
-        assert_eq!(open().0.channel, PeerChannel::Bulk, "a new peer connection restarts the grace period");
-    }
-
-    #[test]
-    fn too_many_responses_close_the_stream() {
-        let node = NodeInProcess::small("{}");
-        let (rpc, route) = testing::rpc(&node);
-        let (call, mut responses) = rpc.open_stream("a", route, Duration::MAX).unwrap();
-        let respond = || rpc.response_received(route.reversed(), call.id(), Response::Accepted);
-        (0..RESPONSES_MAX).for_each(|_| respond());
-        assert!(responses.try_recv().is_ok());
-        respond();
-        assert_eq!(responses.len(), RESPONSES_MAX, "one response was consumed");
-        respond();
-        (0..RESPONSES_MAX).for_each(|_| assert!(responses.try_recv().is_ok()));
-        let end = responses.try_recv().err();
-        assert_eq!(end, Some(mpsc::error::TryRecvError::Disconnected));
-    }
-}
+mod tests;

@@ -8,6 +8,7 @@ use mareedb_ipc::wire::gateway::{Deadline, FromConsensus, ToConsensus};
 use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision, encode};
 use mareedb_planted::Fault;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 /// Returns the index of the data group's last entry on a node's disk.
@@ -346,4 +347,38 @@ fn a_request_for_a_ticket_confirms_the_leader_only_up_to_its_term() {
     }
     let first = std::iter::from_fn(|| tickets.recv_timeout(TIMEOUT).ok()).find(|call| *call >= later);
     assert_eq!(first, Some(current));
+}
+
+/// Withholds the first `count` responses that a node sends and that match `is_wanted`.
+fn lose_responses(cluster: &Cluster, node: usize, count: usize, is_wanted: fn(&Response) -> bool) {
+    let seen = AtomicUsize::new(0);
+    cluster.network().delay(node, move |_, frame| {
+        matches!(frame, Frame::Response { response, .. } if is_wanted(response))
+            && seen.fetch_add(1, Ordering::Relaxed) < count
+    });
+}
+
+/// LIVE-1: without a repeated request, the ticket would fail after an election timeout.
+#[test]
+fn live_1_a_ticket_survives_a_lost_response() {
+    let cluster = Cluster::form(&LONG_TIMEOUTS, None);
+    await_level(&cluster);
+    let leader = cluster.leader_of_all();
+    lose_responses(&cluster, leader, 1, |response| matches!(response, Response::Ticket(_)));
+    let request = |call| ToConsensus::Ticket { call, above: Revision(0), follows_clock: true };
+    let reply = cluster.network().call((leader + 1) % 3, request).recv_timeout(TIMEOUT).unwrap();
+    assert!(matches!(reply, FromConsensus::Ticket { result: Ok(_), .. }), "{reply:?}");
+}
+
+/// LIVE-1: a round has time for only two attempts, so it would fail if an attempt were a single request.
+#[test]
+fn live_1_a_read_survives_lost_responses() {
+    let mut cluster = Cluster::form(&LONG_TIMEOUTS, None);
+    await_level(&cluster);
+    cluster.write(&[0, 1, 2], "key", "value");
+    let leader = cluster.leader_of_all();
+    for follower in (0..3).filter(|node| *node != leader) {
+        lose_responses(&cluster, follower, 2, |response| matches!(response, Response::Vote(_)));
+    }
+    assert_eq!(cluster.read(leader, "key"), Ok(Some("value".into())));
 }

@@ -16,7 +16,6 @@ use crate::rpc::round_trips::Distance;
 use crate::rt;
 use futures::FutureExt;
 use futures::future::{Either, select};
-use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::{ReplicaId, Revision};
 use mareedb_planted::planted;
@@ -134,7 +133,7 @@ async fn request_once(meta: &Replica, above: Revision) -> Option<Revision> {
         let term = if meta.is_majority_with(leader) { voted_term(meta).await } else { None };
         let addr = meta.rpc().addresses().resolve(meta.raft().members().location(leader)?);
         let route = Route { from: meta.id(), to: leader, ..meta.route() };
-        match meta.rpc().call(PeerChannel::Peer, &addr, route, Request::Ticket { above, term }).await {
+        match meta.rpc().call_idempotent(&addr, route, Request::Ticket { above, term }).await {
             Ok(Response::Ticket(ticket)) => Some(ticket),
             _ => None,
         }

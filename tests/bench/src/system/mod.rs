@@ -209,7 +209,7 @@ async fn repetitions(args: &Args, run_dir: &RunDirectory, rows: &mut Vec<Row>) -
             };
             let servers = Servers::start(&plan, run_dir).await?;
             workload::fill(&servers, args.keys, args.value_bytes).await?;
-            // `scripts/allocations`, `scripts/count` and `scripts/profile` wait for this text.
+            // `scripts/count` and `scripts/profile` wait for this text.
             eprintln!("  {} keys are there", args.keys);
             run_workloads(args, &servers, repetition, rows).await?;
             eprintln!("  {}", servers.footprint());

@@ -1,14 +1,12 @@
-//! `maree-db-history`: checks and generates histories, and converts them to EDN.
+//! `maree-db-history`: checks histories and converts them to EDN.
 
 // This command-line tool prints its results to stdout.
 #![allow(clippy::print_stdout)]
 
 use clap::{Parser, Subcommand, ValueEnum};
 use mareedb_history::check::{self, Options, RevisionScope};
-use mareedb_history::generate::{Generator, Plan};
 use mareedb_history::{Object, Report, Verdict, chunks, edn, json};
 use serde::Serialize;
-use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -51,20 +49,6 @@ enum Command {
         /// counter:NAME or bank:NAME.
         #[arg(long, value_name = "OBJECT")]
         of: Option<String>,
-    },
-    /// Generate a history of a correct store, to benchmark the checkers.
-    Generate {
-        /// The JSON Lines file to write.
-        file: PathBuf,
-        /// Number of operations.
-        #[arg(long, default_value_t = 1_000_000)]
-        operations: u64,
-        /// Seed for the random number generator.
-        #[arg(long, default_value_t = 1)]
-        seed: u64,
-        /// Number of clients.
-        #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..))]
-        clients: u32,
     },
 }
 
@@ -136,15 +120,6 @@ fn run(command: Command) -> Result<ExitCode, Box<dyn std::error::Error>> {
             let history = json::read(&file)?;
             let mut out = BufWriter::new(io::stdout().lock());
             edn::write(&mut out, &history, scope)?;
-            out.flush()?;
-            Ok(ExitCode::SUCCESS)
-        }
-        Command::Generate { file, operations, seed, clients } => {
-            let mut out = BufWriter::new(File::create(&file)?);
-            let plan = Plan { clients, ..Plan::new(seed, operations) };
-            for operation in Generator::new(plan) {
-                json::write(&mut out, &operation)?;
-            }
             out.flush()?;
             Ok(ExitCode::SUCCESS)
         }

@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 /// Interval between memory samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const SETTLE_LIMIT: Duration = Duration::from_secs(60);
+/// Combined size of a key and its value.
+const PAIR_BYTES: usize = 100;
 
 /// Writes `args.keys` keys, waits until the data size has settled, and prints each node's memory and disk usage.
 ///
@@ -19,11 +21,10 @@ pub async fn fill(servers: &Servers, args: &Args) -> Result<(), String> {
     let memory = |node: usize| Memory::sum(processes[node].iter().map(|(_, pid)| *pid));
     let mut largest = vec![Memory::default(); processes.len()];
     let started = Instant::now();
-    let value_bytes = usize::try_from(args.pair_bytes).unwrap_or(0) - KEY_BYTES;
     let plan = bulk::Plan {
         numbers: 0..args.keys,
-        pair: move |number| bulk::scattered(number, value_bytes),
-        txn_puts: args.txn_puts,
+        pair: |number| bulk::scattered(number, PAIR_BYTES - KEY_BYTES),
+        txn_puts: 100,
         clients: args.clients,
         grpc: GrpcClient::Tonic,
     };
@@ -41,10 +42,9 @@ pub async fn fill(servers: &Servers, args: &Args) -> Result<(), String> {
     let settled = bulk::await_settled(servers, SETTLE_LIMIT).await;
     servers.check_unchanged(&processes)?;
     println!(
-        "{}: {} keys of {} bytes, written in {elapsed:.1?} ({} transaction retries), settled after {}",
+        "{}: {} keys of {PAIR_BYTES} bytes, written in {elapsed:.1?} ({} transaction retries), settled after {}",
         servers.api,
         args.keys,
-        args.pair_bytes,
         bulk_load.retries(),
         settled.map_or("more than a minute".into(), |time| format!("{time:.1?}")),
     );

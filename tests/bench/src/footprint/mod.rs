@@ -26,12 +26,6 @@ pub struct Args {
     /// Number of keys to write. Use 0 to stop after the idle phase.
     #[arg(long, default_value_t = 1_000_000)]
     pub keys: u64,
-    /// Combined size of a key and its value in bytes. Keys are 16 bytes long.
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(16..))]
-    pub pair_bytes: u64,
-    /// Number of puts per transaction.
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=128))]
-    pub txn_puts: u64,
     /// Number of concurrent writers.
     #[arg(long, default_value_t = 16, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub clients: usize,

@@ -51,10 +51,6 @@ pub struct Args {
     /// Duration of each measurement in seconds.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: u64,
-    /// Time limit for writing the keys, in seconds. When it expires, the benchmark continues with the keys written so
-    /// far and reports their number.
-    #[arg(long, default_value_t = 900)]
-    pub fill_seconds: u64,
     /// Extra configuration lines for each node, for example `[storage]` followed by the line `cache_bytes = 268435456`.
     #[arg(long, default_value = "")]
     pub config: String,
@@ -132,11 +128,9 @@ async fn measure(args: &Args, run_dir: &RunDirectory, results: &mut Results) -> 
     queue::write(&run.servers, run.first..run.first + queue::TAIL_KEYS).await?;
     let mut stage = Stage { keys: 0, deletions: 0 };
     for keys in &args.keys {
-        stage.keys = fill(args, &run.servers, stage.keys..*keys).await?;
+        fill(&run.servers, stage.keys..*keys).await?;
+        stage.keys = *keys;
         run.measure(stage).await?;
-        if stage.keys < *keys {
-            break;
-        }
     }
     if args.deletions > 0 {
         eprintln!("writing and deleting a queue of {} keys", args.deletions);
@@ -149,8 +143,8 @@ async fn measure(args: &Args, run_dir: &RunDirectory, results: &mut Results) -> 
     run.servers.stop().await
 }
 
-/// Writes the keys with the given numbers and returns the resulting total key count.
-async fn fill(args: &Args, servers: &Servers, numbers: std::ops::Range<u64>) -> Result<u64, String> {
+/// Writes the keys with the given numbers.
+async fn fill(servers: &Servers, numbers: std::ops::Range<u64>) -> Result<(), String> {
     let (first, end) = (numbers.start, numbers.end);
     let plan = bulk::Plan {
         numbers,
@@ -171,20 +165,11 @@ async fn fill(args: &Args, servers: &Servers, numbers: std::ops::Range<u64>) -> 
             last = now;
         }
     };
-    let limit = Duration::from_secs(args.fill_seconds);
-    let in_time = tokio::time::timeout(limit, bulk_load.finish(PROGRESS_INTERVAL, on_progress)).await;
-    if let Ok(finished) = in_time {
-        finished?;
-    } else {
-        let reached = bulk_load.stop();
-        bulk_load.finish(PROGRESS_INTERVAL, |_| {}).await?;
-        eprintln!("  time limit of {limit:?} reached: {reached} of {end} keys written");
-    }
-    let keys = bulk_load.reached();
-    let rate = (keys - first) as f64 / started.elapsed().as_secs_f64();
-    eprintln!("  {keys} keys written, {rate:.0} per second");
+    bulk_load.finish(PROGRESS_INTERVAL, on_progress).await?;
+    let rate = (end - first) as f64 / started.elapsed().as_secs_f64();
+    eprintln!("  {end} keys written, {rate:.0} per second");
     await_compactions(servers).await;
-    Ok(keys)
+    Ok(())
 }
 
 async fn await_compactions(servers: &Servers) {

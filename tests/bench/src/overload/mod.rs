@@ -13,7 +13,7 @@ use hdrhistogram::Histogram;
 use mareedb_testbed::cluster::DAEMONS;
 use mareedb_testbed::directory;
 use mareedb_testbed::load::{histogram, micros};
-use open_loop::{Counts, OpenLoop};
+use open_loop::{Counts, OUTSTANDING_MAX, OpenLoop};
 use sampler::{Sample, Sampler};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -23,6 +23,8 @@ use std::time::{Duration, Instant};
 const LIGHT_CLIENTS: usize = 8;
 /// Length of the windows over which the light load's p99 is measured during recovery.
 const WINDOW: Duration = Duration::from_millis(250);
+/// Duration of the measurements of unloaded latency and of capacity.
+const BASELINE: Duration = Duration::from_secs(6);
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 
 /// Command-line options of the benchmark.
@@ -34,21 +36,9 @@ pub struct Args {
     /// Duration of the overload in seconds.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: u64,
-    /// Duration of each baseline measurement (unloaded latency and capacity) in seconds.
-    #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u64).range(1..))]
-    pub base_seconds: u64,
     /// Number of closed-loop clients used to measure capacity.
     #[arg(long, default_value_t = 256, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub clients: usize,
-    /// Number of open-loop connections, spread over the nodes.
-    #[arg(long, default_value_t = 12, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
-    pub connections: usize,
-    /// Maximum number of outstanding requests. Requests beyond this limit are counted as not sent.
-    #[arg(long, default_value_t = 2048, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
-    pub outstanding: usize,
-    /// `timeout_ms` of every request.
-    #[arg(long, default_value_t = 2000)]
-    pub timeout_ms: u64,
     /// Size of each value in bytes.
     #[arg(long, default_value_t = 256)]
     pub value_bytes: usize,
@@ -75,8 +65,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let servers = Servers::start(&Plan::new(Api::MareeGrpc, &args.config), &run_dir).await?;
     let sampler = Sampler::new(&servers);
     fill(&servers, args.keys, args.value_bytes).await?;
-    let time = Duration::from_secs(args.base_seconds);
-    let base = |clients| Workload::new(Operation::Put, clients, time, args.value_bytes, args.keys);
+    let base = |clients| Workload::new(Operation::Put, clients, BASELINE, args.value_bytes, args.keys);
     let unloaded = measure(&servers, &base(LIGHT_CLIENTS)).await?;
     println!("unloaded:{unloaded}");
     let capacity = measure(&servers, &base(args.clients)).await?;
@@ -101,10 +90,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     }
     let counts = [all.sent, all.unsent, all.accepted, all.overloaded];
     let [sent, unsent, accepted, rejected] = counts.map(|count| count as f64 / elapsed.as_secs_f64());
-    println!(
-        "offered {rate:.0}/s, sent {sent:.0}/s, not sent (limit of {} outstanding) {unsent:.0}/s",
-        args.outstanding
-    );
+    println!("offered {rate:.0}/s, sent {sent:.0}/s, not sent (limit of {OUTSTANDING_MAX} outstanding) {unsent:.0}/s");
     println!("accepted {accepted:.0}/s, OVERLOADED {rejected:.0}/s");
     requests.stop().await?;
     all.add(&early);

@@ -22,6 +22,11 @@ use tokio::time::MissedTickBehavior;
 
 /// Interval at which due requests are flushed to a connection.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(4);
+/// Number of connections, which are spread over the nodes.
+const CONNECTIONS: usize = 12;
+/// Maximum number of outstanding requests on all connections together.
+pub const OUTSTANDING_MAX: usize = 2048;
+const TIMEOUT_MS: u64 = 2000;
 /// Additional time after `timeout_ms` within which a response must arrive.
 const GRACE: Duration = Duration::from_secs(3);
 
@@ -96,9 +101,6 @@ impl Counts {
 
 struct Shared {
     stop: AtomicBool,
-    /// Maximum number of outstanding requests per connection.
-    outstanding_max: usize,
-    timeout_ms: u64,
     keys: u64,
     value: Bytes,
     number: AtomicU64,
@@ -119,16 +121,14 @@ impl OpenLoop {
     pub async fn start(args: &Args, addrs: &[SocketAddr], rate: f64) -> Result<OpenLoop, String> {
         let shared = Arc::new(Shared {
             stop: AtomicBool::new(false),
-            outstanding_max: args.outstanding.div_ceil(args.connections.max(1)),
-            timeout_ms: args.timeout_ms,
             keys: args.keys.max(1),
             value: vec![b'v'; args.value_bytes].into(),
             number: AtomicU64::new(0),
             counts: Mutex::default(),
         });
-        let interval = Duration::from_secs_f64(args.connections as f64 / rate.max(1.0));
+        let interval = Duration::from_secs_f64(CONNECTIONS as f64 / rate.max(1.0));
         let mut tasks = Vec::new();
-        for connection in 0..args.connections {
+        for connection in 0..CONNECTIONS {
             let connection = Connection::connect(shared.clone(), addrs[connection % addrs.len()]).await?;
             tasks.push(tokio::spawn(connection.run(interval)));
         }
@@ -206,14 +206,14 @@ impl Connection {
     fn start_requests(&mut self, due: u64) {
         let now = Instant::now();
         let mut sent = 0;
-        while sent < due && self.http2.outstanding() < self.shared.outstanding_max {
+        while sent < due && self.http2.outstanding() < OUTSTANDING_MAX.div_ceil(CONNECTIONS) {
             let number = self.shared.number.load(Ordering::Relaxed);
             // Scramble the number, so that consecutive requests do not write neighbouring keys.
             let key = number.wrapping_mul(0x9E37_79B9_7F4A_7C15) % self.shared.keys;
             let put = v1::PutRequest {
                 key: crate::system::key(key).into(),
                 value: self.shared.value.clone(),
-                timeout_ms: self.shared.timeout_ms,
+                timeout_ms: TIMEOUT_MS,
                 ..v1::PutRequest::default()
             };
             if !self.http2.can_start() {
@@ -256,7 +256,7 @@ impl Connection {
     /// Returns an error if a request has had no response within `timeout_ms` plus [`GRACE`], which means that the
     /// server lost it.
     fn check_oldest(&self) -> io::Result<()> {
-        let limit = Duration::from_millis(self.shared.timeout_ms) + GRACE;
+        let limit = Duration::from_millis(TIMEOUT_MS) + GRACE;
         match self.http2.oldest() {
             Some(started) if started.elapsed() > limit => Err(io::ErrorKind::TimedOut.into()),
             _ => Ok(()),

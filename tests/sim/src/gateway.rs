@@ -1,8 +1,7 @@
 //! A model of gatewayd that forwards frames, maintains connections, and makes calls for clients.
 //!
-//! The real gatewayd is not simulated. The simulated clients implement the parts that the invariants depend on:
-//! sessions with numbered requests (ONCE-1), retries, and the distinction between a rejected command and one with an
-//! unknown outcome.
+//! The real gatewayd is not simulated. The simulated clients run its sessions and its retries of writes (ONCE-1), which
+//! are in `mareedb_ipc::once`.
 
 use crate::bft::BftChecks;
 use crate::cluster::Cluster;

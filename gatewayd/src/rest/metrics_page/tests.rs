@@ -5,10 +5,7 @@ use crate::service::Services;
 use mareedb_config::Config;
 use mareedb_ipc::once::Sessions;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::stable::hello::NodeIdentity;
-use mareedb_ipc::wire::stable::log::KeyRange;
-use mareedb_ipc::wire::view::GroupView;
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId, RandomId};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, RandomId};
 use mareedb_ipc::{Channel, Outbox, Role};
 use std::time::Duration;
 
@@ -49,46 +46,7 @@ async fn cancelled_request_is_counted() {
 
 #[test]
 fn leader_without_a_quorum_is_not_reported_as_leader() {
-    let me = NodeIdentity {
-        name: "node1".into(),
-        id: Some(NodeId(1)),
-        incarnation: RandomId(1),
-        cluster: Some(RandomId(2)),
-        addr: "a".into(),
-        rest_addr: "b".into(),
-        version: String::new(),
-    };
-    let group = GroupView {
-        id: FIRST_DATA_GROUP,
-        range: KeyRange::full(),
-        replicas: Vec::new(),
-        leader: me.id,
-        quorum_ok: true,
-        term: 3,
-        local: None,
-        partition: None,
-    };
-    let mut view = ClusterView {
-        me,
-        ready: true,
-        forming: None,
-        blocked: None,
-        quarantine: None,
-        members: Vec::new(),
-        groups: vec![group],
-        waiting: Vec::new(),
-        moved: Vec::new(),
-        is_missing_data: false,
-        has_metadata: true,
-        can_finalize: false,
-        licence: String::new(),
-        bft: None,
-        level: mareedb_ipc::wire::stable::command::LEVEL,
-        saved_level: mareedb_ipc::wire::stable::command::LEVEL,
-        access: None,
-        partition_settings: Default::default(),
-        other_settings: Vec::new(),
-    };
+    let mut view = crate::router::tests::view(1, 1);
     let node = v1::NodeStatusResponse {
         groups: vec![v1::LocalReplica {
             id: FIRST_DATA_GROUP.0.into(),
@@ -106,8 +64,8 @@ fn leader_without_a_quorum_is_not_reported_as_leader() {
     };
     assert_eq!(leader(Some(&view)), "mareedb_raft_leader{group=\"1\"} 1");
     // The replica itself still reports the leader role.
-    view.groups[0].leader = None;
-    view.groups[0].quorum_ok = false;
+    view.groups[1].leader = None;
+    view.groups[1].quorum_ok = false;
     assert_eq!(leader(Some(&view)), "mareedb_raft_leader{group=\"1\"} 0");
     assert_eq!(leader(None), "mareedb_raft_leader{group=\"1\"} 0");
 }

@@ -4,6 +4,7 @@
 //! retried.
 
 use crate::attempts::{Attempts, Repeat};
+use crate::slots::Slots;
 use crate::{Channel, Error, Security, TlsFailure, millis};
 use mareedb_api::ErrorCode;
 use mareedb_api::v1::auth_client::AuthClient;
@@ -136,6 +137,7 @@ pub struct Connection {
     /// Whether to keep retrying after every endpoint has been tried.
     is_persistent: bool,
     security: Security,
+    slots: Arc<Slots>,
 }
 
 impl Connection {
@@ -154,6 +156,7 @@ impl Connection {
             first: Arc::default(),
             is_persistent: false,
             security,
+            slots: Arc::default(),
         }
     }
 
@@ -166,6 +169,11 @@ impl Connection {
     /// Returns the TLS settings and credentials.
     pub fn security(&self) -> &Security {
         &self.security
+    }
+
+    /// Returns the source of idempotency keys, which all copies share.
+    pub(crate) fn slots(&self) -> &Slots {
+        &self.slots
     }
 
     /// Returns a copy with additional endpoints, which are tried if the existing ones do not respond.

@@ -1,6 +1,6 @@
 //! Reads and writes of keys.
 
-use crate::{Client, Connection, Error, Lease, Repeat, bytes, call, idempotency_key, millis, v1};
+use crate::{Client, Connection, Error, Lease, Repeat, bytes, call, millis, v1};
 use futures::future::BoxFuture;
 use mareedb_api::ApiError;
 use std::time::Duration;
@@ -59,19 +59,11 @@ impl Put<'_> {
         self
     }
 
-    /// Uses this idempotency key instead of a random one, so that a later run of the program can retry the write.
+    /// Uses this idempotency key instead of a generated one, so that a later run of the program can retry the write.
     pub fn idempotency_key(mut self, key: impl Into<String>) -> Self {
         self.request.idempotency_key = key.into();
         self
     }
-}
-
-/// Generates a random idempotency key if `key` is empty.
-pub(crate) fn ensure_idempotency_key(key: &mut String) -> Result<(), Error> {
-    if key.is_empty() {
-        *key = idempotency_key()?;
-    }
-    Ok(())
 }
 
 impl<'a> IntoFuture for Put<'a> {
@@ -81,8 +73,9 @@ impl<'a> IntoFuture for Put<'a> {
     fn into_future(self) -> Self::IntoFuture {
         let Put { client, mut request } = self;
         Box::pin(async move {
-            ensure_idempotency_key(&mut request.idempotency_key)?;
-            Ok(call!(client.connection, Repeat::Keyed(&request.idempotency_key), kv.put(request)).await?.revision)
+            let claim = client.connection.slots().claim(&mut request.idempotency_key)?;
+            let result = call!(client.connection, Repeat::Keyed(&request.idempotency_key), kv.put(request)).await;
+            Ok(claim.finish(result)?.revision)
         })
     }
 }
@@ -125,9 +118,10 @@ impl Client {
     /// # Errors
     /// Returns an [`Error`] if the request fails.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        let request =
-            v1::DeleteRequest { key: bytes(key), idempotency_key: idempotency_key()?, ..v1::DeleteRequest::default() };
-        Ok(call!(self.connection, Repeat::Keyed(&request.idempotency_key), kv.delete(request)).await?.deleted)
+        let mut request = v1::DeleteRequest { key: bytes(key), ..v1::DeleteRequest::default() };
+        let claim = self.connection.slots().claim(&mut request.idempotency_key)?;
+        let result = call!(self.connection, Repeat::Keyed(&request.idempotency_key), kv.delete(request)).await;
+        Ok(claim.finish(result)?.deleted)
     }
 
     /// Deletes the keys in `range` and returns how many were deleted. The range must not be the whole key space.
@@ -135,12 +129,10 @@ impl Client {
     /// # Errors
     /// Returns an [`Error`] if the request fails.
     pub async fn delete_range(&self, range: v1::KeyRange) -> Result<u64, Error> {
-        let request = v1::DeleteRangeRequest {
-            range: Some(range),
-            idempotency_key: idempotency_key()?,
-            ..v1::DeleteRangeRequest::default()
-        };
-        Ok(call!(self.connection, Repeat::Keyed(&request.idempotency_key), kv.delete_range(request)).await?.deleted)
+        let mut request = v1::DeleteRangeRequest { range: Some(range), ..v1::DeleteRangeRequest::default() };
+        let claim = self.connection.slots().claim(&mut request.idempotency_key)?;
+        let result = call!(self.connection, Repeat::Keyed(&request.idempotency_key), kv.delete_range(request)).await;
+        Ok(claim.finish(result)?.deleted)
     }
 
     /// Counts the keys in `range`.

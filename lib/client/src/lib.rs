@@ -29,6 +29,7 @@ mod kv;
 mod lease;
 mod lock;
 mod security;
+mod slots;
 mod txn;
 mod watch;
 

@@ -1,6 +1,5 @@
 //! Transactions.
 
-use crate::kv::ensure_idempotency_key;
 use crate::{Client, Error, Repeat, bytes, call, v1};
 use futures::future::BoxFuture;
 
@@ -52,7 +51,7 @@ impl Client {
         self.txn_by(v1::TxnRequest::default())
     }
 
-    /// Builds a transaction from `request`. A random idempotency key is generated if the request has none.
+    /// Builds a transaction from `request`. An idempotency key is generated if the request has none.
     pub fn txn_by(&self, request: v1::TxnRequest) -> Txn<'_> {
         Txn { client: self, request }
     }
@@ -95,8 +94,9 @@ impl<'a> IntoFuture for Txn<'a> {
     fn into_future(self) -> Self::IntoFuture {
         let Txn { client, mut request } = self;
         Box::pin(async move {
-            ensure_idempotency_key(&mut request.idempotency_key)?;
-            call!(client.connection, Repeat::Keyed(&request.idempotency_key), kv.txn(request)).await
+            let claim = client.connection.slots().claim(&mut request.idempotency_key)?;
+            let result = call!(client.connection, Repeat::Keyed(&request.idempotency_key), kv.txn(request)).await;
+            claim.finish(result)
         })
     }
 }

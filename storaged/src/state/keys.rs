@@ -15,7 +15,7 @@
 //! | `w` | user key | [target](super::apply::expiry_targets) of the `on_expiry` puts of ending leases |
 //! | `x` | expiry clock time, then 0 and a user key or 1 and a lease | empty (expiry index) |
 //! | `f` | | oldest revision readable on this replica, if its state was received without history |
-//! | `i` | idempotency key | fingerprint, time, original outcome |
+//! | `i` | idempotency key or slot | fingerprint, time, original outcome, a slot's last sequence number |
 //! | `e` | logged time, idempotency key | expiry index for `i`: empty, or the time until which a signature is valid |
 //! | `o` | session | node, low-water mark, last use |
 //! | `r` | session, request number | outcome |
@@ -276,6 +276,24 @@ pub(super) fn parse_due(bytes: &[u8]) -> Option<(u64, Due<'_>)> {
 
 pub(super) fn idempotency(key: &str) -> Vec<u8> {
     joined(b'i', key.as_bytes(), &[])
+}
+
+/// Splits an idempotency key of the form `mareedb-slot-ID-SEQUENCE` into its slot, `mareedb-slot-ID`, and its sequence
+/// number. Only the exact form counts: 32 and 16 lowercase hexadecimal digits.
+pub(super) fn parse_slot_key(key: &str) -> Option<(&str, u64)> {
+    let is_hex = |text: &str, digits: usize| {
+        text.len() == digits && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    };
+    let (slot, sequence) = key.rsplit_once('-')?;
+    if !is_hex(slot.strip_prefix("mareedb-slot-")?, 32) || !is_hex(sequence, 16) {
+        return None;
+    }
+    Some((slot, u64::from_str_radix(sequence, 16).ok()?))
+}
+
+/// The inverse of [`parse_slot_key`].
+pub(super) fn slot_key(slot: &str, sequence: u64) -> String {
+    format!("{slot}-{sequence:016x}")
 }
 
 pub(super) fn expiry(at: u64, key: &str) -> Vec<u8> {

@@ -6,6 +6,7 @@ mod expiry;
 mod history;
 mod locks;
 mod programs;
+mod slots;
 mod slow_watchers;
 mod transfer;
 mod watch;

@@ -275,7 +275,8 @@ pub enum Outcome {
     Ticked,
     /// The session was never opened or has expired. Nothing was applied.
     SessionUnknown,
-    /// The sequence number is below the session's low-water mark. Nothing was applied.
+    /// The sequence number is below the session's low-water mark or, since level 5, below the last one of the
+    /// idempotency key's slot. Nothing was applied.
     BelowLowWater,
     /// The idempotency key was already used for a different request. Nothing was applied.
     IdempotencyKeyReused,

@@ -4,6 +4,8 @@
 //! A session stores the outcomes of requests at or above its low-water mark. Requests below the mark have already
 //! received a response, so their retries are rejected. Expiry uses logged time, which is independent of wall clocks.
 //! Records are not evicted before they expire, regardless of their number.
+//!
+//! The keys of one slot share a record, which each write of the slot replaces (ADR 61).
 
 use super::batch::Batch;
 use super::{ApplyContext, txn};
@@ -24,6 +26,9 @@ const EXPIRY_BATCH_SIZE: usize = 64;
 /// Logged time for which expired keys may linger while the key limit is not reached, so that one scan removes many of
 /// them.
 const EXPIRY_SLACK_MS: u64 = 1_000;
+
+/// The format level from which the keys of a slot share one record.
+const SLOT_LEVEL: u32 = 5;
 
 /// Maximum number of sessions per node in BFT mode. Opening another evicts the least recently used one (BFT-14).
 const SESSIONS_PER_NODE_MAX: usize = 16;
@@ -131,7 +136,7 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
     let old = batch.range(from, after_prefix(b"e"), EXPIRY_BATCH_SIZE + 1)?;
     let mut next = None;
     let mut last = cutoff;
-    let mut still_signed = Vec::new();
+    let (mut still_signed, mut slots_in_use) = (Vec::new(), Vec::new());
     for (count, (key, _)) in old.into_iter().enumerate() {
         let (at, name) = keys::parse_expiry(&key)
             .ok_or_else(|| StoreError::Damaged("invalid expiry record of an idempotency key".into()))?;
@@ -141,13 +146,17 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
         }
         last = at;
         let record = keys::idempotency(name);
-        // A key that expired and was used again has a later expiry of its own.
-        if let Some(live) = batch.read::<IdempotencyRecord>(&record)?.filter(|live| live.at == at) {
-            batch.remove(record)?;
-            count_key(&mut batch.state, live.fingerprint, -1);
-            if let Some(until) = signature_valid_until(batch, name, at, context)? {
-                still_signed.push((name.to_owned(), IdempotencyRecord { at: context.logged_ms, ..live }, until));
+        match batch.read::<IdempotencyRecord>(&record)? {
+            Some(live) if live.sequence.is_some() && live.at >= cutoff => slots_in_use.push((name.to_owned(), live.at)),
+            Some(live) if live.sequence.is_some() || live.at == at => {
+                batch.remove(record)?;
+                count_key(&mut batch.state, live.fingerprint, -1);
+                if let Some(until) = signature_valid_until(batch, name, at, context)? {
+                    still_signed.push((name.to_owned(), IdempotencyRecord { at: context.logged_ms, ..live }, until));
+                }
             }
+            // A key that expired and was used again has a later expiry of its own.
+            _ => {}
         }
         batch.remove(key)?;
     }
@@ -157,6 +166,10 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
         _ => cutoff,
     };
     batch.state.next_expiry = next.unwrap_or(NEVER);
+    for (slot, at) in slots_in_use {
+        batch.put(keys::expiry(at, &slot), &())?;
+        batch.state.next_expiry = batch.state.next_expiry.min(at);
+    }
     still_signed.iter().try_for_each(|(name, record, until)| store_key(batch, name, record, Some(*until)))
 }
 
@@ -198,7 +211,7 @@ pub(super) fn restore_key(
     if batch.state.is_bft || is_full || batch.get(&keys::idempotency(key))?.is_some() {
         return Ok(());
     }
-    let record = IdempotencyRecord { fingerprint, at: context.logged_ms, outcome: outcome.clone() };
+    let record = IdempotencyRecord { fingerprint, at: context.logged_ms, outcome: outcome.clone(), sequence: None };
     store_key(batch, key, &record, None)
 }
 
@@ -281,6 +294,61 @@ fn bft_record_identity(
     })
 }
 
+/// Returns the slot and sequence number of a key, or `None` if the key has a record of its own.
+fn slot_of<'a>(batch: &Batch, key: &'a str) -> Result<Option<(&'a str, u64)>, StoreError> {
+    // BFT-11: a Byzantine node could supersede any key of a slot that it has seen.
+    let has_slots = batch.state.level >= SLOT_LEVEL && !batch.state.is_bft;
+    let Some(slot) = keys::parse_slot_key(key).filter(|_| has_slots) else {
+        return Ok(None);
+    };
+    // ONCE-3: the key may have been used before the level was raised, or restored from a backup.
+    let has_own_record = batch.get(&keys::idempotency(key))?.is_some();
+    planted!(SlotHidesOwnRecord => let has_own_record = false);
+    Ok((!has_own_record).then_some(slot))
+}
+
+/// Executes a request unless its slot has already reached its sequence number (ONCE-3).
+fn write_in_slot(
+    batch: &mut Batch,
+    (slot, sequence): (&str, u64),
+    fingerprint: u128,
+    epoch: u64,
+    txn: &Txn,
+    context: &ApplyContext,
+) -> Result<Bytes, StoreError> {
+    let existing = batch.read::<IdempotencyRecord>(&keys::idempotency(slot))?;
+    let is_new = existing.is_none();
+    if is_new && batch.state.idempotency_keys >= context.rules.idempotency_keys_max {
+        return Ok(encode(&Outcome::IdempotencyKeysExhausted).into());
+    }
+    planted!(SupersededKeyExecuted => let existing = existing.filter(|it| it.sequence <= Some(sequence)));
+    if let Some(existing) = existing
+        && is_live(batch, slot, &existing, context)?
+    {
+        match existing.sequence {
+            Some(last) if last < sequence => {}
+            // A delayed attempt of a write whose client already has a response.
+            Some(last) if last > sequence => return Ok(encode(&Outcome::BelowLowWater).into()),
+            Some(_) if existing.fingerprint == fingerprint => return Ok(existing.outcome),
+            _ => return Ok(encode(&Outcome::IdempotencyKeyReused).into()),
+        }
+    }
+    let outcome = txn::transact(batch, epoch, txn, context)?;
+    let encoded = Bytes::from(encode(&outcome));
+    // A rejected request had no effect, and may be retried with the same key.
+    if !matches!(outcome, Outcome::Done(_)) {
+        return Ok(encoded);
+    }
+    let record = IdempotencyRecord { fingerprint, at: context.logged_ms, outcome: encoded, sequence: Some(sequence) };
+    if is_new {
+        store_key(batch, slot, &record, None)?;
+    } else {
+        // The `e` pair stays until `expire_keys` reaches it. Moving it would leave a tombstone for each write.
+        batch.put(keys::idempotency(slot), &record)?;
+    }
+    Ok(record.outcome)
+}
+
 /// Executes a request at most once per idempotency key, across all sessions.
 fn write_idempotent(
     batch: &mut Batch,
@@ -297,6 +365,9 @@ fn write_idempotent(
         let message =
             format!("an idempotency key of {} bytes, 1 to {IDEMPOTENCY_KEY_BYTES_MAX} are allowed", key.len());
         return Ok(encode(&Outcome::Invalid { message }).into());
+    }
+    if let Some(slot) = slot_of(batch, &key)? {
+        return write_in_slot(batch, slot, fingerprint, epoch, txn, context);
     }
     let is_untrusted = batch.state.is_bft;
     planted!(FingerprintBelieved => let is_untrusted = false);
@@ -332,7 +403,7 @@ fn write_idempotent(
         }
         encoded
     };
-    let record = IdempotencyRecord { fingerprint, at: context.logged_ms, outcome };
+    let record = IdempotencyRecord { fingerprint, at: context.logged_ms, outcome, sequence: None };
     if let Some(replaced) = replaced {
         count_key(&mut batch.state, replaced, -1);
     }

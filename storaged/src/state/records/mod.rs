@@ -25,7 +25,7 @@ use mareedb_ipc::wire::stable::partition::SplitRejection;
 use mareedb_ipc::wire::stable::tamperlock::CHAIN_LEVEL;
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::{GroupId, NodeId, Revision, decode, decode_first, encode_into};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 
 /// The base format version. The version is the first byte of the state record and applies to all records.
@@ -235,13 +235,20 @@ impl Partitioning {
     }
 }
 
-/// The record of a client's idempotency key.
+/// The record of a client's idempotency key, or of the last key of a slot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IdempotencyRecord {
     pub(super) fingerprint: u128,
     /// The logged time at which the key was used.
     pub(super) at: u64,
     pub(super) outcome: Bytes,
+    /// The sequence number of a slot's last key, since format level 5. Other records end before this field.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "sequence_at_end")]
+    pub(super) sequence: Option<u64>,
+}
+
+fn sequence_at_end<'de, D: Deserializer<'de>>(input: D) -> Result<Option<u64>, D::Error> {
+    Ok(Option::<u64>::deserialize(input).unwrap_or_default())
 }
 
 /// A gateway's session.

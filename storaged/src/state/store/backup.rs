@@ -64,8 +64,10 @@ fn record(key: &[u8], value: &Bytes, state: &StateRecord, point: &BackupPoint) -
             })
         }
         b'i' => {
-            let IdempotencyRecord { fingerprint, at, outcome } = records::read(value)?;
-            let key = String::from_utf8(key[1..].to_vec()).map_err(|_| damaged())?;
+            let IdempotencyRecord { fingerprint, at, outcome, sequence } = records::read(value)?;
+            let name = std::str::from_utf8(&key[1..]).map_err(|_| damaged())?;
+            // ONCE-3: a slot is backed up as its last key, which a cluster at any format level can restore.
+            let key = sequence.map_or_else(|| name.to_owned(), |sequence| keys::slot_key(name, sequence));
             // In BFT mode, record names and fingerprints are valid only for this cluster's validators.
             let is_kept = !state.is_bft && state.logged_ms.saturating_sub(at) <= state.rules.idempotency_ttl_ms;
             // The request's writes may be newer than the backup.

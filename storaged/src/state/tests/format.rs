@@ -68,8 +68,9 @@ fn value_encodings_are_stable() {
     }
     assert_encoding(&crate::state::records::ExpiryTarget { sources: 2, changed_at: Revision(7) }, "02 07");
     let outcome = Bytes::from_static(b"o");
-    let idempotent = IdempotencyRecord { fingerprint: 300, at: 4, outcome };
+    let idempotent = IdempotencyRecord { fingerprint: 300, at: 4, outcome, sequence: None };
     assert_encoding(&idempotent, "ac02 04 016f");
+    assert_encoding(&IdempotencyRecord { sequence: Some(5), ..idempotent }, "ac02 04 016f 01 05");
     let session = Session { node: NodeId(3), low_water: 4, used: 5 };
     assert_encoding(&session, "03 04 05");
 }

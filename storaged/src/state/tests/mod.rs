@@ -28,6 +28,7 @@ mod hostile;
 mod limits;
 mod model;
 mod quarantine;
+mod slots;
 mod snapshot_install;
 mod split;
 mod split_cluster;

@@ -11,12 +11,15 @@ use mareedb_api::values::MemberStatus;
 use mareedb_api::{SCHEMA_VERSION, v1};
 use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
+use std::cmp::Reverse;
 
 /// A step is an outlier if its latency exceeds the baseline both by this factor and by `OUTLIER_MARGIN_US`.
 const OUTLIER_FACTOR: u64 = 3;
 const OUTLIER_MARGIN_US: u64 = 5_000;
 /// Ring utilisation above which a node is highlighted.
 const RING_SHARE: f64 = 0.5;
+/// CPU usage, in thousandths of a core, below which a thread is omitted.
+const THREAD_PERMILLE_MIN: u32 = 10;
 /// A disk is highlighted if it is projected to fill up within this time.
 const DISK_FULL_S: u64 = 7 * 86_400;
 
@@ -159,7 +162,23 @@ fn node(
     if overview.ring_share.is_some_and(|share| share > RING_SHARE) {
         overview.stands_out.push("ring_share".into());
     }
+    overview.threads = status.iter().flat_map(|status| &status.daemons).flat_map(busy_threads).collect();
     overview
+}
+
+/// Returns a daemon's threads, the busiest first. Idle threads are omitted, because the overview is sent every second.
+/// The busiest always remains, so that an idle daemon differs from one that reports no threads.
+fn busy_threads(daemon: &v1::Daemon) -> Vec<v1::ThreadOverview> {
+    let threads = daemon.threads.iter().map(|thread| v1::ThreadOverview {
+        daemon: daemon.name.clone(),
+        name: thread.name.clone(),
+        cpu_permille: thread.cpu_permille,
+    });
+    let mut threads: Vec<v1::ThreadOverview> = threads.collect();
+    threads.sort_by_key(|thread| Reverse(thread.cpu_permille));
+    let busy = threads.partition_point(|thread| thread.cpu_permille >= THREAD_PERMILLE_MIN);
+    threads.truncate(busy.max(1));
+    threads
 }
 
 fn daemon(daemon: &v1::Daemon) -> v1::DaemonOverview {
@@ -390,6 +409,18 @@ mod tests {
     use super::*;
     use crate::diagnostics::{NodeReport, diagnose, headline};
     use std::collections::BTreeMap;
+
+    #[test]
+    fn idle_threads_are_omitted_except_for_the_busiest() {
+        let shown = |usage: &[u32]| -> Vec<u32> {
+            let threads = usage.iter().map(|&cpu_permille| v1::Thread { name: "worker".into(), cpu_permille });
+            let daemon = v1::Daemon { threads: threads.collect(), ..v1::Daemon::default() };
+            busy_threads(&daemon).iter().map(|thread| thread.cpu_permille).collect()
+        };
+        assert_eq!(shown(&[10, 9, 615]), [615, 10]);
+        assert_eq!(shown(&[0, 3]), [3]);
+        assert!(shown(&[]).is_empty());
+    }
 
     #[test]
     fn removed_node_is_excluded_from_disk_and_load() {

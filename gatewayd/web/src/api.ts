@@ -263,6 +263,19 @@ export interface NodeOverview {
   stands_out: string[];
   /** The part of requests_per_s that consists of writes. */
   writes_per_s: number | null;
+  /** Each daemon's busiest thread, and its other threads that use at least 1 % of a core. They are sorted by daemon, and
+   * then by descending usage. Empty if the node is not reporting them. Since 0.4. */
+  threads: ThreadOverview[];
+}
+
+/** The threads of a daemon that have one name, as the console shows them. */
+export interface ThreadOverview {
+  /** Daemon name: gatewayd, consensusd or storaged. */
+  daemon: string;
+  /** Thread name, such as worker-0. */
+  name: string;
+  /** Recent CPU usage, in thousandths of a core. */
+  cpu_permille: number;
 }
 
 /** A daemon as the console shows it. */

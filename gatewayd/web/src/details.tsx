@@ -8,6 +8,7 @@ import { shortNames } from "./names";
 import { Connectivity } from "./nodes/connectivity";
 import { Elections } from "./nodes/elections";
 import { Nodes } from "./nodes/panel";
+import { Threads } from "./nodes/threads";
 import { Partitions } from "./partitions/panel";
 import { SlowRequestsPanel } from "./slow/panel";
 import { TimelinePanel } from "./timeline/panel";
@@ -36,6 +37,7 @@ export function Details({ overview, feedState, select }: Props) {
       </div>
       {history?.slow && <SlowRequestsPanel slow={history.slow} names={names} now={now} />}
       <Nodes nodes={nodes} now={now} />
+      <Threads nodes={nodes} />
       {overview.etcd && <EtcdPanel status={overview.etcd} group={partitions?.etcd ?? null} />}
       <div class="with-aside">
         {partitions && <Partitions partitions={partitions} nodes={nodes} />}

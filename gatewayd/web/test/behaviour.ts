@@ -6,6 +6,7 @@ import type { Overview } from "../src/api";
 import { axeViolations, errorsOf, launch, withAxe } from "./browser";
 import { type FakeNode, serve } from "./fake-node";
 import { chain, chainReplica, consistentChains } from "./fixtures/chains";
+import { node as nodeOverview, thread } from "./fixtures/overview";
 import { STATES, type State } from "./fixtures/states";
 
 let browser: Browser;
@@ -279,6 +280,32 @@ describe("console behaviour", { concurrency: 4 }, () => {
       "",
     ]);
     assert.match((await page.getByRole("slider").getAttribute("aria-valuetext")) ?? "", /no data$/);
+    assert.deepEqual(errors, []);
+  });
+
+  test("threads are listed by node and daemon, and a saturated one is marked", async (t) => {
+    const threads = [thread("gatewayd", "worker-1", 970), thread("gatewayd", "worker-0", 410), thread("storaged", "apply", 20)];
+    const nodes = [nodeOverview(1, { threads }), nodeOverview(2, { threads: [] })];
+    const { node, page, errors } = await open(t, changed(STATES.healthy, { nodes }));
+    const panel = page.locator("#threads");
+    assert.deepEqual(await panel.locator("tbody th").allTextContents(), ["node1"]);
+    assert.deepEqual(await panel.locator("[data-label=gatewayd] li").allTextContents(), ["worker-1 ▲ 97 %", "worker-0 41 %"]);
+    assert.deepEqual((await panel.locator("td").allTextContents()).slice(1), ["unknown", "apply 2 %"]);
+    node.publish(changed(STATES.healthy, { nodes: nodes.slice(1) }));
+    await panel.waitFor({ state: "detached" });
+    assert.deepEqual(errors, []);
+  });
+
+  test("a large cluster shows the threads of its busiest nodes first", async (t) => {
+    const numbers = Array.from({ length: 12 }, (_, index) => index + 1);
+    const nodes = numbers.map((n) => nodeOverview(n, { threads: [thread("gatewayd", "worker-0", n * 10)] }));
+    const { page, errors } = await open(t, changed(STATES.healthy, { nodes }));
+    const names = page.locator("#threads tbody th");
+    const all = nodes.map((node) => node.name);
+    assert.deepEqual(await names.allTextContents(), all.slice(2));
+    await page.getByRole("button", { name: "Show 2 less busy nodes" }).click();
+    await names.nth(11).waitFor();
+    assert.deepEqual(await names.allTextContents(), all);
     assert.deepEqual(errors, []);
   });
 

@@ -6,9 +6,9 @@ import { Scroll } from "../ui/scroll";
 import { Row } from "./row";
 
 const HEADINGS = ["Replication lag", "Throughput (req/s)", "Write p99", "Disk write p99", "Free space"];
-const DAEMONS = ["gatewayd", "consensusd", "storaged"];
+export const DAEMONS = ["gatewayd", "consensusd", "storaged"];
 // In a larger cluster, only the nodes that need attention are listed at first.
-const MAX_ROWS = 10;
+export const MAX_ROWS = 10;
 
 export function Nodes({ nodes, now }: { nodes: NodeOverview[]; now: number }) {
   const [showAll, setShowAll] = useState(false);

@@ -66,7 +66,8 @@ async fn console_shows_all_nodes_and_survives_a_gateway_restart() {
     }
     let all_reported = |overview: &Value| {
         let nodes = overview["nodes"].as_array().unwrap();
-        nodes.len() == 3 && nodes.iter().all(|node| node["daemons"].as_array().unwrap().len() == 3)
+        let count = |node: &Value, list: &str| node[list].as_array().unwrap().len();
+        nodes.len() == 3 && nodes.iter().all(|node| count(node, "daemons") == 3 && count(node, "threads") >= 3)
     };
     let first = await_json(node, "/v1/cluster/overview", all_reported).await;
     assert_eq!(first["verdict"], "healthy", "{first}");

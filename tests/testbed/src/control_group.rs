@@ -1,7 +1,7 @@
 //! Limits the CPU and memory of processes with control groups (cgroups). Requires root.
 //!
-//! Invariant: dropping a [`ControlGroup`] moves its remaining processes to the parent cgroup and removes it. Creating
-//! one removes any cgroups that killed runs left behind.
+//! Invariant: dropping a [`ControlGroup`] moves its remaining processes to the parent cgroup, and removes it with the
+//! cgroups of its threads. Creating one removes any cgroups that killed runs left behind.
 
 use crate::process::stale_entries;
 use std::ffi::OsString;
@@ -39,13 +39,21 @@ impl ControlGroup {
     /// # Errors
     /// Returns an error if permission is denied or a required controller is unavailable.
     pub fn new(limits: &Limits) -> io::Result<ControlGroup> {
+        ControlGroup::with_period(limits, PERIOD_US)
+    }
+
+    /// Like [`ControlGroup::new`], but with the given period for the CPU quota. A quota must be at least 1 ms.
+    ///
+    /// # Errors
+    /// See [`ControlGroup::new`].
+    pub fn with_period(limits: &Limits, period_us: u32) -> io::Result<ControlGroup> {
         static NEXT_ID: AtomicU32 = AtomicU32::new(0);
         let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let name = format!("{PREFIX}-{}-{number}", std::process::id());
         let mount = Path::new(MOUNT);
         let own = fs::read_to_string("/proc/self/cgroup")?;
         let mut group = ControlGroup(Vec::new());
-        for (controller, settings) in settings(limits) {
+        for (controller, settings) in settings(limits, period_us) {
             let (parent, settings) = match parent(mount, &own, controller) {
                 Some(parent) => (parent, settings.v1),
                 // cgroup v2 cannot set limits under a cgroup that contains processes, except under the root.
@@ -86,22 +94,56 @@ impl ControlGroup {
         let mut dirs = self.0.iter();
         dirs.try_for_each(|dir| fs::write(dir.join("cgroup.procs"), pid.to_string()))
     }
+
+    /// Gives one thread a CPU quota of its own, within that of the cgroup. Its process must be in the cgroup. A thread
+    /// that has exited is ignored, and so is one that the kernel does not move, as some do with io_uring's threads.
+    ///
+    /// # Errors
+    /// Returns an error if the cgroup has no CPU quota, or if the thread already has one.
+    pub fn limit_thread(&self, thread: u32, cores: f64, period_us: u32) -> io::Result<()> {
+        let write = |file: PathBuf, text: &str| fs::write(&file, text).map_err(|error| with_path(&file, &error));
+        // The directory of the cpu controller comes first.
+        let parent = self.0.first().ok_or_else(|| io::Error::other("the cgroup has no CPU quota"))?;
+        let dir = parent.join(thread.to_string());
+        fs::create_dir(&dir).map_err(|error| with_path(&dir, &error))?;
+        let quota = cpu_settings(cores, period_us);
+        let (settings, members) = if dir.join("cgroup.type").exists() {
+            // cgroup v2 separates the threads of a process only in a threaded subtree.
+            write(dir.join("cgroup.type"), "threaded")?;
+            write(parent.join("cgroup.subtree_control"), "+cpu")?;
+            (quota.v2, dir.join("cgroup.threads"))
+        } else {
+            (quota.v1, dir.join("tasks"))
+        };
+        for (file, text) in settings {
+            write(dir.join(file), &text)?;
+        }
+        match fs::write(&members, thread.to_string()) {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ESRCH | libc::EINVAL)) => Ok(()),
+            moved => moved.map_err(|error| with_path(&members, &error)),
+        }
+    }
 }
 
 impl Drop for ControlGroup {
     fn drop(&mut self) {
         let deadline = Instant::now() + LEAVE_LIMIT;
         for dir in &self.0 {
-            let inside = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
-            for pid in inside.lines() {
-                // The process may have exited already.
-                let _ = fs::write(dir.join("../cgroup.procs"), pid);
+            let groups = children_and_self(dir);
+            for group in &groups {
+                let inside = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
+                for pid in inside.lines() {
+                    // The process may have exited already.
+                    let _ = fs::write(dir.join("../cgroup.procs"), pid);
+                }
             }
-            // Killed processes remain in the cgroup until the kernel has cleaned them up.
-            while fs::remove_dir(dir).is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy)
-                && Instant::now() < deadline
-            {
-                std::thread::sleep(Duration::from_millis(5));
+            for group in &groups {
+                // Killed processes remain in the cgroup until the kernel has cleaned them up.
+                while fs::remove_dir(group).is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy)
+                    && Instant::now() < deadline
+                {
+                    std::thread::sleep(Duration::from_millis(5));
+                }
             }
         }
     }
@@ -114,19 +156,27 @@ struct Settings {
 }
 
 /// Returns the controllers and settings that enforce `limits`.
-fn settings(limits: &Limits) -> Vec<(&'static str, Settings)> {
-    let cpu = limits.cores.map(|cores| {
-        let quota = (cores * f64::from(PERIOD_US)).round();
-        let v1 = vec![("cpu.cfs_period_us", PERIOD_US.to_string()), ("cpu.cfs_quota_us", quota.to_string())];
-        let v2 = vec![("cpu.max", format!("{quota} {PERIOD_US}"))];
-        ("cpu", Settings { v1, v2 })
-    });
+fn settings(limits: &Limits, period_us: u32) -> Vec<(&'static str, Settings)> {
+    let cpu = limits.cores.map(|cores| ("cpu", cpu_settings(cores, period_us)));
     let memory = limits.memory_bytes.map(|bytes| {
         let v1 = vec![("memory.limit_in_bytes", bytes.to_string())];
         let v2 = vec![("memory.max", bytes.to_string())];
         ("memory", Settings { v1, v2 })
     });
     cpu.into_iter().chain(memory).collect()
+}
+
+fn cpu_settings(cores: f64, period_us: u32) -> Settings {
+    let quota = (cores * f64::from(period_us)).round();
+    let v1 = vec![("cpu.cfs_period_us", period_us.to_string()), ("cpu.cfs_quota_us", quota.to_string())];
+    let v2 = vec![("cpu.max", format!("{quota} {period_us}"))];
+    Settings { v1, v2 }
+}
+
+/// Returns a cgroup and those of its threads, in the order in which they can be removed.
+fn children_and_self(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.map(|entry| entry.path()).filter(|path| path.is_dir()).chain([dir.to_owned()]).collect()
 }
 
 /// Returns this process's cgroup for a v1 controller. Its limits also apply to its child cgroups.
@@ -142,7 +192,9 @@ fn parent(mount: &Path, own: &str, controller: &str) -> Option<PathBuf> {
 /// Removes cgroups whose creating process has exited.
 fn remove_stale(parent: &Path) {
     for name in stale_entries(parent, &format!("{PREFIX}-"), '-') {
-        let _ = fs::remove_dir(parent.join(name));
+        for group in children_and_self(&parent.join(name)) {
+            let _ = fs::remove_dir(group);
+        }
     }
 }
 
@@ -183,6 +235,26 @@ mod tests {
         child.wait().unwrap();
         assert!(was_inside && is_alive);
         assert!(!dirs.is_empty() && !dirs.iter().any(|dir| dir.exists()));
+    }
+
+    #[test]
+    fn the_cgroup_of_a_thread_is_removed_with_the_group() {
+        let group = match ControlGroup::with_period(&Limits { cores: Some(0.08), memory_bytes: None }, 50_000) {
+            Ok(group) => group,
+            Err(reason) => return eprintln!("SKIPPED: {reason}"),
+        };
+        let mut command = Command::new("sleep");
+        command.arg("600").stdin(Stdio::null());
+        let mut child = spawn_child(command).unwrap();
+        let (pid, dir) = (child.id(), group.0[0].clone());
+        let limited = group.add(pid).and_then(|()| group.limit_thread(pid, 0.04, 50_000));
+        let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        drop(group);
+        child.kill().unwrap();
+        child.wait().unwrap();
+        limited.unwrap();
+        assert!(cgroups.contains(&format!("/{pid}\n")), "{cgroups}");
+        assert!(!dir.exists());
     }
 
     #[test]

@@ -4,6 +4,7 @@
 
 pub mod backup;
 pub mod compare;
+pub mod cores;
 pub mod etcd;
 pub mod failover;
 pub mod footprint;

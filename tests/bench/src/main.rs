@@ -29,6 +29,8 @@ enum Command {
     Release(mareedb_bench::release::Args),
     /// Compare the etcd API with etcd: throughput, latency, CPU time, and memory with many watches.
     Etcd(mareedb_bench::etcd::Args),
+    /// Measure how throughput grows with the leader's cores, and compare it with etcd. Emulated cores require root.
+    Cores(mareedb_bench::cores::Args),
     /// Kill the leader's processes under a real kube-apiserver, and compare the stalls with etcd.
     Kubernetes(mareedb_bench::kubernetes::Args),
     /// Test that a real kube-apiserver starts on 1 GB of objects while daemons are killed. Requires root.
@@ -74,7 +76,8 @@ fn main() -> ExitCode {
         eprintln!("error: {reason}");
         return ExitCode::FAILURE;
     }
-    let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
+    let threads = if matches!(cli.command, Command::Cores(_)) { mareedb_bench::cores::client_threads() } else { 2 };
+    let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
             eprintln!("error: cannot start the async runtime: {error}");
@@ -104,6 +107,7 @@ async fn run(command: &Command) -> Result<(), String> {
         Command::Compare(args) => mareedb_bench::compare::run(args).await,
         Command::Release(args) => mareedb_bench::release::run(args).await,
         Command::Etcd(args) => mareedb_bench::etcd::run(args).await,
+        Command::Cores(args) => mareedb_bench::cores::run(args).await,
         Command::Kubernetes(args) => mareedb_bench::kubernetes::run(args).await,
         Command::KubernetesStartup(args) => mareedb_bench::kubernetes::startup::run(args).await,
         Command::Scale(args) => mareedb_bench::scale::run(args).await,

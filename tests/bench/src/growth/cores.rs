@@ -27,7 +27,7 @@ int sched_getaffinity(pid_t pid, size_t size, cpu_set_t *set) {
 "#;
 
 /// The preloaded library and the CPU count that it reports.
-pub(super) struct Cores {
+pub(crate) struct Cores {
     library: PathBuf,
     file: PathBuf,
     number: u32,
@@ -38,7 +38,7 @@ impl Cores {
     ///
     /// # Errors
     /// Returns an error if no C compiler is installed.
-    pub(super) fn new(dir: &Path, number: u32) -> Result<Cores, String> {
+    pub(crate) fn new(dir: &Path, number: u32) -> Result<Cores, String> {
         let source = dir.join("cores.c");
         let mut cores = Cores { library: dir.join("cores.so"), file: dir.join("cores"), number };
         std::fs::write(&source, SOURCE).map_err(|error| error.to_string())?;
@@ -55,7 +55,7 @@ impl Cores {
     }
 
     /// Returns the command prefix that preloads the library into a node.
-    pub(super) fn launcher(&self) -> Vec<OsString> {
+    pub(crate) fn launcher(&self) -> Vec<OsString> {
         let variable = |name: &str, path: &Path| {
             let mut text = OsString::from(name);
             text.push(path);
@@ -65,7 +65,7 @@ impl Cores {
     }
 
     /// Returns the files that a node must be able to read.
-    pub(super) fn files(&self) -> Vec<PathBuf> {
+    pub(crate) fn files(&self) -> Vec<PathBuf> {
         vec![self.library.clone(), self.file.clone()]
     }
 
@@ -82,7 +82,7 @@ impl Cores {
     }
 
     /// Checks that every node process has loaded the library. A process without it sees the real CPU count.
-    pub(super) fn check(&self, servers: &Servers) -> Result<(), String> {
+    pub(crate) fn check(&self, servers: &Servers) -> Result<(), String> {
         for (name, pid) in servers.all_processes().into_iter().flatten() {
             let maps =
                 std::fs::read_to_string(format!("/proc/{pid}/maps")).map_err(|error| format!("{name}: {error}"))?;

@@ -3,7 +3,7 @@
 //!
 //! The data set grows in stages on one cluster. Each stage runs the same workloads with each simulated CPU count.
 
-mod cores;
+pub(crate) mod cores;
 mod queue;
 mod report;
 

@@ -55,7 +55,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
 }
 
 /// Runs the CLI on a node's host, as an operator would.
-fn cli(node: &Node, arguments: &[&str]) -> Result<(), String> {
+pub(crate) fn cli(node: &Node, arguments: &[&str]) -> Result<(), String> {
     let mut command = node.command(&sibling_executable("maree-db-cli").map_err(to_text)?);
     command.args(["--endpoint", &node.grpc()]).args(arguments);
     let output = tokio::task::block_in_place(|| command.output()).map_err(to_text)?;
@@ -90,7 +90,7 @@ fn is_settled(partition: &PartitionStatus) -> bool {
 
 /// Waits until the partition list on `node` satisfies `accept`. Polls as an operator would, because nodes send no
 /// notification.
-async fn await_partitions(
+pub(crate) async fn await_partitions(
     node: &Node,
     label: &str,
     accept: impl Fn(&[PartitionStatus]) -> bool,

@@ -2,7 +2,7 @@
 
 mod clock;
 
-use crate::{Client, Connection, Error, Repeat, call, idempotency_key, millis, v1};
+use crate::{Client, Connection, Error, Repeat, call, millis, v1};
 use clock::BootInstant;
 use mareedb_api::ErrorCode;
 use mareedb_planted::planted;
@@ -36,9 +36,11 @@ impl Client {
     /// # Errors
     /// Returns an [`Error`] if the request fails.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
-        let request = v1::GrantRequest { ttl_ms: millis(ttl), idempotency_key: idempotency_key()?, timeout_ms: 0 };
+        let mut request = v1::GrantRequest { ttl_ms: millis(ttl), ..v1::GrantRequest::default() };
+        let claim = self.connection.slots().claim(&mut request.idempotency_key)?;
         let sent_at = BootInstant::now();
-        let id = call!(self.connection, Repeat::Keyed(&request.idempotency_key), leases.grant(request)).await?.lease;
+        let result = call!(self.connection, Repeat::Keyed(&request.idempotency_key), leases.grant(request)).await;
+        let id = claim.finish(result)?.lease;
         // A grant that was delayed by an election may have little TTL left by the local clock, so renew it first.
         if BootInstant::now() > sent_at + ttl / 3 {
             return self.keep_alive(id).await;

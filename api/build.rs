@@ -90,7 +90,7 @@ fn compile_native() -> Result<(), Box<dyn Error>> {
     // Over REST, the timeout is a query parameter.
     builder = builder.field_attribute(".mareedb.v1.AuthChange.timeout_ms", "#[schemars(skip)]");
     // prost omits these traits if a message has a list of messages. The status types of release 0.1.0 have them.
-    for (message, traits) in [("Reason", "Eq, Hash"), ("Security", "Eq"), ("BftStatus", "Eq")] {
+    for (message, traits) in [("Reason", "Eq, Hash"), ("Daemon", "Eq, Hash"), ("Security", "Eq"), ("BftStatus", "Eq")] {
         builder = builder.type_attribute(format!(".mareedb.v1.{message}"), format!("#[derive({traits})]"));
     }
     builder.compile_fds(descriptors)?;

@@ -48,7 +48,7 @@ export function Nodes({ nodes, now }: { nodes: NodeOverview[]; now: number }) {
       </Scroll>
       {rest > 0 && (
         <button type="button" class="plain" onClick={() => setShowAll(true)}>
-          Show the other {rest} nodes, showAll healthy
+          Show the other {rest} nodes, all healthy
         </button>
       )}
     </Panel>

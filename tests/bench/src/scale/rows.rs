@@ -136,9 +136,13 @@ impl Run<'_> {
         Ok(())
     }
 
+    /// Replays once on each node, so that no replay finds the blocks of another in a cache. A single short replay would
+    /// mostly measure whether etcd happens to collect its garbage meanwhile.
     pub(super) async fn replay(&mut self) -> Result<(), String> {
         let meter = Meter::start(&self.servers);
-        self.endpoints.watch(self.before_leases).await?.receive(self.sizes.lease_versions).await?;
+        for _ in 0..self.servers.count() {
+            self.endpoints.watch(self.before_leases).await?.receive(self.sizes.lease_versions).await?;
+        }
         self.record_cost("watch replay", &meter);
         Ok(())
     }

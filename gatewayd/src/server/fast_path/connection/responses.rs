@@ -13,6 +13,10 @@ const HEADERS: &[u8] = b"\x88\x0f\x10\x10application/grpc";
 /// The trailers of a successful response: `grpc-status` 0.
 pub(super) const TRAILERS: &[u8] = b"\x00\x0bgrpc-status\x010";
 
+/// The size up to which large responses fill the output buffer. Smaller writes cost noticeably more CPU time. The
+/// responses stay charged to their budget until they are written.
+const WRITE_BYTES: usize = 2 * WAITING_MAX;
+
 impl Connection {
     /// Sends a header block.
     fn put_headers(&mut self, stream: u32, flags: u8, block: &[u8]) {
@@ -34,7 +38,9 @@ impl Connection {
         if !self.streams.contains_key(&stream) {
             return;
         }
-        self.out.reserve(FRAMING_BYTES + len.min(PAYLOAD_BYTES_MAX));
+        let bytes = 5 + len;
+        let is_short = bytes <= PAYLOAD_BYTES_MAX;
+        self.out.reserve(FRAMING_BYTES + if is_short { len } else { 0 });
         self.put_headers(stream, 0, HEADERS);
         let Some(open) = self.streams.get_mut(&stream) else {
             return;
@@ -44,8 +50,6 @@ impl Connection {
             out.put_u32(u32::try_from(len).expect("response sizes are bounded"));
             encode(out);
         };
-        let bytes = 5 + len;
-        let is_short = bytes <= PAYLOAD_BYTES_MAX;
         let bytes = i64::try_from(bytes).expect("response sizes are bounded");
         if is_short && bytes <= open.window && bytes <= self.window && self.waiting.is_empty() {
             frames::put_header(&mut self.out, 5 + len, kind::DATA, 0, stream);
@@ -109,7 +113,7 @@ impl Connection {
         while before != Some(self.out.len()) {
             before = Some(self.out.len());
             for _ in 0..self.waiting.len() {
-                if self.out.len() > WAITING_MAX {
+                if self.out.len() > WRITE_BYTES {
                     return;
                 }
                 self.send_next();
@@ -135,8 +139,14 @@ impl Connection {
             return false;
         };
         let window = usize::try_from(open.window.min(self.window)).unwrap_or(0);
-        let part = data.split_to(data.len().min(window).min(PAYLOAD_BYTES_MAX));
+        let sendable = data.len().min(window);
+        let part = data.split_to(sendable.min(PAYLOAD_BYTES_MAX));
         if !part.is_empty() {
+            // Growing a buffer of this size frame by frame costs copies and system calls.
+            if self.out.capacity() - self.out.len() < FRAMING_BYTES + part.len() {
+                let room = (WRITE_BYTES + PAYLOAD_BYTES_MAX).saturating_sub(self.out.len());
+                self.out.reserve(2 * FRAMING_BYTES + sendable.min(room));
+            }
             *progress = Instant::now();
             open.window -= i64::try_from(part.len()).expect("frame lengths are bounded");
             let (is_complete, is_streamed) = (data.is_empty(), open.is_streamed);

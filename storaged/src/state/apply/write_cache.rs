@@ -5,7 +5,7 @@
 //! when a snapshot replaces the tree.
 
 use bytes::Bytes;
-use std::collections::HashMap;
+use foldhash::HashMap;
 
 /// Approximate memory overhead of a pair beyond its key and value.
 const PAIR_EXTRA_BYTES: usize = 128;
@@ -27,7 +27,13 @@ pub(crate) struct WriteCache {
 impl WriteCache {
     /// Creates a cache that holds up to `bytes_max` bytes.
     pub(crate) fn new(bytes_max: usize) -> WriteCache {
-        WriteCache { young: Pairs::new(), old: Pairs::new(), bytes: 0, bytes_max: bytes_max / 2, is_used: false }
+        WriteCache {
+            young: Pairs::default(),
+            old: Pairs::default(),
+            bytes: 0,
+            bytes_max: bytes_max / 2,
+            is_used: false,
+        }
     }
 
     /// Returns whether the key is in a cached keyspace: current versions, idempotency keys or leases.

@@ -11,8 +11,8 @@ use crate::state::keys::{self, HistorySpace};
 use crate::state::tree::Pin;
 use crate::state::values::ValuePointer;
 use bytes::Bytes;
+use foldhash::HashMap;
 use mareedb_ipc::wire::{Revision, decode_first};
-use std::collections::HashMap;
 
 /// Maximum memory for the versions that a replay carries.
 const CARRIED_BYTES_MAX: usize = if cfg!(test) { 2 << 10 } else { 4 << 20 };

@@ -21,6 +21,7 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io::{BufReader, Seek};
 use std::path::PathBuf;
+use tokio::sync::mpsc;
 
 /// Maximum number of puts per transaction, which matches a node's default limit.
 const BATCH_PUTS: usize = 128;
@@ -148,6 +149,15 @@ async fn is_in_lock_queue(client: &Client, entry: &Entry) -> Result<bool, mareed
     }
 }
 
+/// The format and the encoding of the input, if the user has specified them.
+type Syntax = (Option<FileFormat>, Option<Encoding>);
+
+/// Rewinds the input and returns its entries.
+fn entries(mut input: &File, (format, encoding): Syntax) -> Result<Entries<'_>, (u64, String)> {
+    input.rewind().map_err(|error| (1, error.to_string()))?;
+    file::read(BufReader::new(input), format.map(|it| it == FileFormat::Csv), encoding)
+}
+
 /// The entries with the longest key, the longest value, and the longest `on_expiry`.
 type Longest = [Option<Entry>; 3];
 
@@ -166,22 +176,42 @@ struct BatchWriter<'a> {
     progress: Progress,
 }
 
-impl BatchWriter<'_> {
-    async fn write_all(&mut self, entries: impl Iterator<Item = Result<Entry, Failure>>) -> Result<(), Failure> {
-        let (mut batch, mut keys, mut bytes) = (Vec::new(), HashSet::new(), 0);
-        for entry in entries {
-            let entry = entry?;
-            bytes += entry.key.len() + entry.value.len();
-            // A duplicate key starts a new batch, so that the later line wins.
-            if batch.len() == BATCH_PUTS || bytes > BATCH_BYTES || keys.contains(&entry.key) {
-                self.write(&std::mem::take(&mut batch)).await?;
-                keys.clear();
-                bytes = entry.key.len() + entry.value.len();
+/// Sends the entries in batches with distinct keys, until an error occurs or the receiver is gone.
+fn send_batches(entries: Entries<'_>, batches: &mpsc::Sender<Vec<Entry>>) -> Result<(), (u64, String)> {
+    let (mut batch, mut keys, mut bytes) = (Vec::new(), HashSet::new(), 0);
+    for entry in entries {
+        let entry = entry?;
+        bytes += entry.key.len() + entry.value.len();
+        // A duplicate key starts a new batch, so that the later line wins.
+        if batch.len() == BATCH_PUTS || bytes > BATCH_BYTES || keys.contains(&entry.key) {
+            if batches.blocking_send(std::mem::take(&mut batch)).is_err() {
+                return Ok(());
             }
-            keys.insert(entry.key.clone());
-            batch.push(entry);
+            keys.clear();
+            bytes = entry.key.len() + entry.value.len();
         }
-        self.write(&batch).await
+        keys.insert(entry.key.clone());
+        batch.push(entry);
+    }
+    // The receiver reports its own failure.
+    let _ = batches.blocking_send(batch);
+    Ok(())
+}
+
+impl BatchWriter<'_> {
+    /// Writes all entries of `input`. Another thread parses the next batch while one is being written.
+    async fn write_all(
+        &mut self,
+        input: File,
+        syntax: Syntax,
+        changed: impl Fn((u64, String)) -> Failure,
+    ) -> Result<(), Failure> {
+        let (sender, mut batches) = mpsc::channel(1);
+        let parser = tokio::task::spawn_blocking(move || send_batches(entries(&input, syntax)?, &sender));
+        while let Some(batch) = batches.recv().await {
+            self.write(&batch).await?;
+        }
+        parser.await.map_err(|error| Failure::Local(error.to_string()))?.map_err(changed)
     }
 
     /// Writes entries with distinct keys.
@@ -232,10 +262,8 @@ impl Import {
         Input::open(&self.file.clone().unwrap_or_default())
     }
 
-    /// Rewinds the input and returns its entries.
-    fn entries<'a>(&self, mut input: &'a File) -> Result<Entries<'a>, (u64, String)> {
-        input.rewind().map_err(|error| (1, error.to_string()))?;
-        file::read(BufReader::new(input), self.format.map(|it| it == FileFormat::Csv), self.encoding)
+    fn syntax(&self) -> Syntax {
+        (self.format, self.encoding)
     }
 
     /// Validates all entries. Returns their count, the longest ones, and the sorted spans of their `on_expiry` puts.
@@ -244,7 +272,7 @@ impl Import {
         let lengths = |entry: &Entry| {
             [entry.key.len(), entry.value.len(), entry.on_expiry.as_ref().map_or(0, prost::Message::encoded_len)]
         };
-        for entry in self.entries(input)? {
+        for entry in entries(input, self.syntax())? {
             let entry = entry.and_then(validate)?;
             for (at, known) in longest.iter_mut().enumerate() {
                 if known.as_ref().is_none_or(|known| lengths(known)[at] < lengths(&entry)[at]) {
@@ -316,8 +344,7 @@ impl Import {
         };
         if !self.dry_run {
             let changed = |error| input_error(error, "The file changed during the import.");
-            let entries = self.entries(&input).map_err(changed)?;
-            if let Err(failure) = until_signal(writer.write_all(entries.map(|entry| entry.map_err(changed)))).await {
+            if let Err(failure) = until_signal(writer.write_all(input, self.syntax(), changed)).await {
                 writer.progress.show("");
                 output::to_stderr(&format!(
                     "error: the import is incomplete: it stopped at {}. The {} preceding keys were written.\n       \

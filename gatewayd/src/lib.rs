@@ -71,12 +71,15 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
         .ok_or_else(|| DaemonError::Failed(ExitCode::Internal, "no listening sockets were inherited".into()))?;
     let (rest, grpc) = (listener(listeners.rest)?, listener(listeners.grpc)?);
     let etcd = listeners.etcd.map(listener).transpose()?;
-    let (pump, worker_pumps) = Pump::attach(&mut inheritance);
+    let (mut pump, worker_pumps) = Pump::attach(&mut inheritance);
+    // consensusd prepares its first view while this thread sets up the services.
+    pump.announce()?;
     let mut workers = Workers::on_this_thread();
-    for pump in worker_pumps {
+    for mut pump in worker_pumps {
+        pump.announce()?;
         let doorbell = inheritance.doorbell(pump.waiter());
         let work = move |progress| worker_loop(pump, doorbell, progress).map(|Err(error)| error);
-        workers.add(work).await.map_err(workers::start_failed)?;
+        workers.add(work).map_err(workers::start_failed)?;
     }
     let (calls, peers, workers) = (pump.calls.clone(), pump.peers.clone(), Arc::new(workers));
     peers.tls.start_threads(&config).map_err(workers::start_failed)?;

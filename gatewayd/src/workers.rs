@@ -7,6 +7,7 @@ use mareedb_ipc::{DaemonError, ExitCode};
 use parking_lot::Mutex;
 use std::cell::Cell;
 use std::io;
+use std::mem::ManuallyDrop;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::{Handle, Runtime};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 /// Number of tasks that run before a thread's own loop gets a turn to move messages. A single task can take
@@ -68,7 +69,7 @@ pub struct Workers {
     stop: watch::Sender<bool>,
     /// The first error that has ended a worker.
     error: Arc<Mutex<Option<DaemonError>>>,
-    threads: Mutex<Vec<std::thread::JoinHandle<Option<Runtime>>>>,
+    threads: Mutex<Vec<std::thread::JoinHandle<Runtime>>>,
 }
 
 impl Workers {
@@ -85,26 +86,23 @@ impl Workers {
     }
 
     /// Starts a worker that runs `work`, which returns only if it fails.
-    pub(crate) async fn add<F: Future<Output = DaemonError>>(
+    pub(crate) fn add<F: Future<Output = DaemonError>>(
         &mut self,
         work: impl FnOnce(Progress) -> F + Send + 'static,
     ) -> io::Result<()> {
         let (number, progress) = (self.workers.len(), Progress::default());
         let (own_progress, mut stop, error) = (progress.clone(), self.stop.subscribe(), self.error.clone());
-        let (started, runtime) = oneshot::channel();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .event_interval(EVENT_INTERVAL)
+            .global_queue_interval(REMOTE_INTERVAL)
+            .thread_name("blocking")
+            .build()?;
+        // If the thread cannot start, dropping its runtime within the caller's would panic.
+        let (handle, runtime) = (runtime.handle().clone(), ManuallyDrop::new(runtime));
         let run = move || {
             CURRENT.set(Some(number));
-            let built = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .event_interval(EVENT_INTERVAL)
-                .global_queue_interval(REMOTE_INTERVAL)
-                .thread_name("blocking")
-                .build();
-            let runtime = match built {
-                Ok(runtime) => runtime,
-                Err(error) => return started.send(Err(error)).ok().and(None),
-            };
-            let _ = started.send(Ok(runtime.handle().clone()));
+            let runtime = ManuallyDrop::into_inner(runtime);
             runtime.block_on(async {
                 tokio::select! {
                     biased;
@@ -112,12 +110,11 @@ impl Workers {
                     _ = stop.wait_for(|stop| *stop) => {}
                 }
             });
-            Some(runtime)
+            runtime
         };
         let thread = std::thread::Builder::new().name(format!("worker-{number}")).stack_size(STACK_BYTES).spawn(run)?;
         self.threads.lock().push(thread);
-        let runtime = runtime.await.map_err(io::Error::other)??;
-        self.workers.push(Worker { runtime, progress, connections: Arc::default() });
+        self.workers.push(Worker { runtime: handle, progress, connections: Arc::default() });
         Ok(())
     }
 
@@ -165,7 +162,7 @@ impl Workers {
     pub(crate) fn stop(&self) {
         self.stop.send_replace(true);
         let threads = std::mem::take(&mut *self.threads.lock());
-        let runtimes: Vec<_> = threads.into_iter().filter_map(|thread| thread.join().ok().flatten()).collect();
+        let runtimes: Vec<_> = threads.into_iter().filter_map(|thread| thread.join().ok()).collect();
         runtimes.into_iter().for_each(Runtime::shutdown_background);
     }
 }
@@ -246,18 +243,19 @@ mod tests {
     use std::future::pending;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
+    use tokio::sync::oneshot;
 
-    async fn start(count: usize) -> Workers {
+    fn start(count: usize) -> Workers {
         let mut workers = Workers::on_this_thread();
         for _ in 0..count {
-            workers.add(|_| pending()).await.unwrap();
+            workers.add(|_| pending()).unwrap();
         }
         workers
     }
 
     #[tokio::test]
     async fn a_connection_goes_to_the_worker_that_has_the_fewest() {
-        let (workers, mut tasks) = (start(3).await, JoinSet::new());
+        let (workers, mut tasks) = (start(3), JoinSet::new());
         let mut connect = async |stays: bool| {
             let (sender, worker) = oneshot::channel();
             workers.serve(&mut tasks, async move {
@@ -278,7 +276,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_moved_stream_does_not_depend_on_its_previous_thread() {
-        let workers = start(1).await;
+        let workers = start(1);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let mut stream = MovableStream::new(listener.accept().await.unwrap().0);
@@ -292,9 +290,9 @@ mod tests {
 
     #[tokio::test]
     async fn the_error_of_a_worker_reaches_the_main_thread() {
-        let mut workers = start(1).await;
+        let mut workers = start(1);
         assert_eq!(workers.slowest_progress_us().unwrap(), 0);
-        workers.add(async |_| DaemonError::Failed(ExitCode::Failed, "broken".into())).await.unwrap();
+        workers.add(async |_| DaemonError::Failed(ExitCode::Failed, "broken".into())).unwrap();
         workers.stop();
         assert_eq!(workers.slowest_progress_us().unwrap_err().to_string(), "broken");
     }

@@ -85,16 +85,18 @@ impl Pump {
         self.waiter
     }
 
-    fn links_for_calls(&self) -> impl Iterator<Item = &Link> {
-        self.links.iter().filter(|link| matches!(link.channel, Channel::Client | Channel::Worker(_)))
-    }
-
-    /// Announces this process to consensusd. `doorbell` is that of the calling thread, which runs this pump.
-    pub(crate) fn start(&self, doorbell: Doorbell) -> io::Result<WakeUps> {
-        for link in self.links_for_calls() {
+    /// Announces this process to consensusd.
+    pub(crate) fn announce(&mut self) -> Result<(), RingError> {
+        for link in self.links.iter_mut().filter(|link| matches!(link.channel, Channel::Client | Channel::Worker(_))) {
             // A hello always fits.
             let _ = link.outbox.push(&ToConsensus::Hello { attachment: link.sender.attachment() });
+            link.outbox.flush(&mut link.sender)?;
         }
+        Ok(())
+    }
+
+    /// Returns the wake-ups of the calling thread, which runs this pump and owns `doorbell`.
+    pub(crate) fn start(&self, doorbell: Doorbell) -> io::Result<WakeUps> {
         // SAFETY: the doorbell owns its descriptor, and neither replaces nor closes it while `AsyncFd` owns the doorbell.
         let doorbell = unsafe { AsyncFd::register_with_interest(doorbell, Interest::READABLE) }?;
         Ok(WakeUps { doorbell, wake: self.wake.clone() })

@@ -264,7 +264,7 @@ mod tests {
         let pauses = Pauses::new();
         let before = older_connection(&pauses);
         let mut workers = workers::Workers::on_this_thread();
-        workers.add(|_| std::future::pending()).await.unwrap();
+        workers.add(|_| std::future::pending()).unwrap();
         pauses.awake_us[1].0.store(uptime_us().saturating_sub(3_000_000), Ordering::Relaxed);
         assert!(pauses.permit(before).is_some());
         assert_eq!(workers.first().spawn(async move { pauses.permit(before) }).await.unwrap(), None);

@@ -25,7 +25,7 @@ mod testing;
 
 use host::{Channels, Host};
 use mareedb_config::Config;
-use mareedb_ipc::{Channel, DaemonError, ExitCode, Gauge, Inheritance, Role, Waiter};
+use mareedb_ipc::{Channel, DaemonError, Doorbell, ExitCode, Gauge, Inheritance, Role, Waiter};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::Interest;
@@ -33,10 +33,19 @@ use tokio::io::unix::AsyncFd;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 
+/// The number of tasks that run before the loop gets a turn. It suffices for each group to take several steps, so that
+/// the frames of a wave leave together.
+pub const EVENT_INTERVAL: u32 = 256;
 /// The maximum interval between iterations of the main loop. Each iteration writes a heartbeat to the status page.
 const TICK: Duration = Duration::from_millis(20);
 /// How long a graceful shutdown waits for leadership transfers to complete.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(600);
+
+/// Wakes storaged once the tasks that are ready have run, so that the groups of a wave share one log write.
+fn ring_after_ready_tasks(doorbell: &Arc<Doorbell>) {
+    let doorbell = doorbell.clone();
+    rt::spawn(async move { doorbell.ring() });
+}
 
 /// Runs consensusd until it receives SIGTERM.
 ///
@@ -53,7 +62,7 @@ pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), Dae
         inheritance.status_page(),
         inheritance.peer_status_page(Role::Storage),
         channels,
-        inheritance.sender(Role::Storage, Channel::Log(0)),
+        inheritance.sender(Role::Storage, Channel::Log(0)).with_wake_up(ring_after_ready_tasks),
         wake.clone(),
     );
     // SAFETY: the doorbell owns its file descriptor and neither replaces nor closes it while `AsyncFd` owns the

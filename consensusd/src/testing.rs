@@ -6,6 +6,7 @@ use crate::members::InitialCluster;
 pub(crate) use crate::members::testing::formed;
 use crate::messages::raft::{Membership, ReplicaLocation};
 use crate::replica::Replica;
+use crate::replica::proposals::Pacer;
 use crate::replica::start::{Start, start_replica};
 use crate::rpc::PeerRpc;
 use crate::rpc::command_limit::CommandLimit;
@@ -190,7 +191,7 @@ impl Follower {
         let started = start_replica(start).await.expect("the replica should start");
         let clock = Arc::new(HybridClock::new(500, 0));
         Follower {
-            replica: Replica::new(started, replies, clock, ME, Some(Rules::default())),
+            replica: Replica::new(started, replies, clock, Pacer::default(), ME, Some(Rules::default())),
             storaged,
             outbox,
             to_peers,

@@ -30,6 +30,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 pub struct Sender {
     ring: Ring,
     doorbell: Arc<Doorbell>,
+    /// Wakes the consumer. See [`Sender::with_wake_up`].
+    wake_up: fn(&Arc<Doorbell>),
     attachment: u64,
     published: u64,
     written: u64,
@@ -63,6 +65,7 @@ impl Sender {
             retains_memory: true,
             may_retain_memory,
             doorbell,
+            wake_up: |doorbell| doorbell.ring(),
             attachment,
             published,
             written: published,
@@ -74,6 +77,13 @@ impl Sender {
         }
         sender.head()?;
         Ok(sender)
+    }
+
+    /// Leaves it to `wake_up` to ring the doorbell of a sleeping consumer. It may do so a little later, so that the
+    /// consumer finds more messages. They are still published immediately.
+    #[must_use]
+    pub fn with_wake_up(self, wake_up: fn(&Arc<Doorbell>)) -> Sender {
+        Sender { wake_up, ..self }
     }
 
     /// Returns the number of times a sender has attached to this ring, including this one.
@@ -223,7 +233,7 @@ impl Sender {
         self.published = self.written;
         let map = &self.ring.map;
         if announce::<Real>(map.word(AT_TAIL), map.word32(AT_SLEEPING), self.written) {
-            self.doorbell.ring();
+            (self.wake_up)(&self.doorbell);
         }
     }
 

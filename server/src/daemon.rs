@@ -90,22 +90,32 @@ fn disable_core_dumps() {
 fn dispatch(role: Role, inheritance: Inheritance, config: Config) -> ExitCode {
     let status_page = inheritance.status_page();
     match role {
-        Role::Consensus => block_on(&status_page, mareedb_consensusd::run(inheritance, config)),
-        Role::Gateway => block_on(&status_page, mareedb_gatewayd::run(inheritance, config, super::manual::PAGES)),
+        Role::Consensus => {
+            block_on(&status_page, mareedb_consensusd::EVENT_INTERVAL, mareedb_consensusd::run(inheritance, config))
+        }
+        Role::Gateway => block_on(
+            &status_page,
+            GATEWAY_EVENT_INTERVAL,
+            mareedb_gatewayd::run(inheritance, config, super::manual::PAGES),
+        ),
         // storaged manages its own threads.
         Role::Storage => mareedb_storaged::run(inheritance, &config),
         Role::Supervisor => print_error(ExitCode::Internal, "a daemon cannot inherit the supervisor role"),
     }
 }
 
-/// Number of tasks that run before the daemon's main loop gets a turn to send heartbeats and move messages.
-const EVENT_INTERVAL: u32 = 32;
+/// Number of tasks that run before gatewayd's main loop gets a turn to send heartbeats and move messages.
+const GATEWAY_EVENT_INTERVAL: u32 = 32;
 
 /// Runs a daemon's main thread on a single-threaded runtime.
-fn block_on(status_page: &StatusPageWriter, daemon: impl Future<Output = Result<(), DaemonError>>) -> ExitCode {
+fn block_on(
+    status_page: &StatusPageWriter,
+    event_interval: u32,
+    daemon: impl Future<Output = Result<(), DaemonError>>,
+) -> ExitCode {
     let result = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .event_interval(EVENT_INTERVAL)
+        .event_interval(event_interval)
         .build()
         .map_err(DaemonError::with(ExitCode::Failed))
         .and_then(|runtime| runtime.block_on(daemon));

@@ -9,6 +9,7 @@ use crate::group::Group;
 use crate::members::{Metadata, Observations, voters};
 use crate::partitions::leaders::Leaders;
 use crate::replica::Replica;
+use crate::replica::proposals::Pacer;
 use crate::rpc::peers::{EntryAges, SAMPLE_MS};
 use crate::rt;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, ReplicaId};
@@ -64,6 +65,7 @@ pub(super) struct Groups {
     trim_sleeping: Timer,
     ages: EntryAges,
     sample: Timer,
+    pacer: Pacer,
 }
 
 impl Groups {
@@ -211,6 +213,10 @@ impl Groups {
 
     pub(super) fn had_storage_error(&self, group: GroupId) -> bool {
         self.slots.get(&group).is_some_and(|slot| slot.had_storage_error)
+    }
+
+    pub(super) fn pacer(&self) -> &Pacer {
+        &self.pacer
     }
 
     pub(super) fn ages(&self) -> &EntryAges {

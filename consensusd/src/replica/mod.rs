@@ -35,7 +35,7 @@ use mareedb_ipc::wire::storage::StorageRequest;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId, Revision};
 use mareedb_planted::planted;
 use parking_lot::Mutex;
-use proposals::{FirstEntry, Proposals};
+use proposals::{FirstEntry, Pacer, Proposals};
 use read_index::Reads;
 use start::Started;
 use std::collections::BTreeMap;
@@ -128,6 +128,7 @@ impl Replica {
         started: Started,
         replies: Arc<GatewayReplies>,
         clock: Arc<dyn Clock>,
+        pacer: Pacer,
         node: NodeId,
         rules: Option<Rules>,
     ) -> Replica {
@@ -139,6 +140,7 @@ impl Replica {
                 started.rpc.clone(),
                 replies.clone(),
                 clock,
+                pacer,
                 FirstEntry {
                     group: started.route.group,
                     node,

@@ -191,11 +191,11 @@ impl PlacementHandler<'_> {
             true => (etcd_rules(self.io, self.cluster), self.is_etcd_founder()),
             false => (Some(self.io.rules()), leads_parent),
         };
-        let (replies, clock) = (self.io.replies.clone(), self.io.clock.clone());
+        let (replies, clock, pacer) = (self.io.replies.clone(), self.io.clock.clone(), self.groups.pacer().clone());
         self.io.events.spawn(async move {
             match start_replica(start).await {
                 Ok(started) => {
-                    let replica = Replica::new(started, replies, clock, me, rules);
+                    let replica = Replica::new(started, replies, clock, pacer, me, rules);
                     if campaigns {
                         replica.campaign_first();
                     }

@@ -6,8 +6,10 @@
 //! here, and further commands are rejected with `Overloaded`.
 
 mod own_entries;
+mod pacer;
 
 pub use own_entries::FirstEntry;
+pub use pacer::Pacer;
 
 use super::tickets::floor::Floor;
 use super::tickets::stamper::Stamper;
@@ -23,12 +25,15 @@ use crate::rpc::round_trips::Distance;
 use crate::rt;
 use crate::storage::log_link::LogLink;
 use bytes::Bytes;
+use futures::future::{Either, select};
 use futures::{Stream, StreamExt};
 use mareedb_ipc::wire::stable::command::Stamp;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_planted::planted;
+use pacer::Wave;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -39,6 +44,9 @@ const UNIT: usize = 64;
 const BUSY_COMMANDS: usize = 8;
 /// The longest time that commands wait for their batch to grow.
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(5);
+/// The same limit once the keys are split. A wave then needs a ticket and is divided among the partitions, so it costs
+/// several times as much as one batch.
+const SPLIT_BATCH_DELAY_MAX: Duration = Duration::from_millis(20);
 
 /// A group's proposal queue. Clones share the same queue.
 #[derive(Clone)]
@@ -50,6 +58,7 @@ struct Shared {
     rpc: Arc<PeerRpc>,
     replies: Arc<GatewayReplies>,
     clock: Arc<dyn Clock>,
+    pacer: Pacer,
     first_entry: FirstEntry,
     /// The last term in which this node's first entry as leader was applied.
     first_entry_term: tokio::sync::Mutex<u64>,
@@ -71,17 +80,29 @@ struct Queue {
     waiting: VecDeque<Proposal>,
     units: usize,
     running: bool,
-    /// The number of proposed commands that have no outcome yet.
+    /// The wave of the oldest queued command.
+    wave: Option<Arc<Wave>>,
+    /// The number of commands in the waves in which this group has a batch without an outcome. It does not depend on
+    /// the outcomes in other groups, which may be slow or unavailable.
     proposed: usize,
 }
 
 impl Queue {
     /// Returns when the queued commands must be proposed, if they are still few compared with those in flight.
-    fn grows_until(&self, units_max: usize) -> Option<Instant> {
-        let is_small = self.waiting.len() < self.proposed && self.units < units_max / 16;
+    fn grows_until(&self, units_max: usize, delay_max: Duration) -> Option<Instant> {
+        let commands = self.wave.as_ref().map_or(0, |wave| wave.commands()).max(self.waiting.len());
+        let is_small = commands < self.proposed && self.units < units_max / 16;
         let oldest = self.waiting.front().filter(|_| is_small && self.proposed >= BUSY_COMMANDS)?;
-        Some(oldest.arrived + BATCH_DELAY_MAX)
+        Some(oldest.arrived + delay_max)
     }
+}
+
+/// Commands that are proposed together.
+struct Batch {
+    proposals: Vec<Proposal>,
+    units: usize,
+    /// The number of commands in the batch's wave.
+    wave_commands: usize,
 }
 
 impl Shared {
@@ -122,6 +143,7 @@ impl Proposals {
         rpc: Arc<PeerRpc>,
         replies: Arc<GatewayReplies>,
         clock: Arc<dyn Clock>,
+        pacer: Pacer,
         first_entry: FirstEntry,
     ) -> Proposals {
         let quarter = usize::try_from(link.capacity() / 4).unwrap_or(usize::MAX >> 4);
@@ -132,6 +154,7 @@ impl Proposals {
             rpc,
             replies,
             clock,
+            pacer,
             first_entry,
             first_entry_term: tokio::sync::Mutex::default(),
             logged_until: Mutex::new(rt::now()),
@@ -160,6 +183,7 @@ impl Proposals {
         let mut rejected: Vec<(Call, ConsensusError)> = Vec::new();
         let limit = me.rpc.command_limit().effective();
         let mut queue = me.queue.lock();
+        let queued_before = queue.waiting.len();
         for proposal in proposals {
             let units = units(&proposal.command);
             if let Some(reason) = me.size_error(&limit, proposal.command.len()) {
@@ -170,6 +194,10 @@ impl Proposals {
                 queue.units += units;
                 queue.waiting.push_back(proposal);
             }
+        }
+        if queue.waiting.len() > queued_before {
+            let wave = me.pacer.add(queue.waiting.len() - queued_before);
+            queue.wave.get_or_insert(wave);
         }
         let start = !queue.waiting.is_empty() && !std::mem::replace(&mut queue.running, true);
         drop(queue);
@@ -208,10 +236,10 @@ impl Proposals {
         loop {
             self.wait_for_batch().await;
             me.link.uncongested().await;
-            let Some((batch, units)) = self.next_batch() else {
+            let Some(batch) = self.next_batch() else {
                 return;
             };
-            let permits = u32::try_from(units.min(me.units_max)).unwrap_or(u32::MAX);
+            let permits = u32::try_from(batch.units.min(me.units_max)).unwrap_or(u32::MAX);
             let Ok(permit) = me.in_flight.clone().acquire_many_owned(permits).await else {
                 return;
             };
@@ -228,23 +256,25 @@ impl Proposals {
 
     /// Lets a batch grow under load. Replicating one costs as much CPU time as about ten small commands in it.
     async fn wait_for_batch(&self) {
+        let me = &self.0;
+        let Some(wave) = me.queue.lock().wave.clone() else { return };
+        let delay_max = if me.stamper.needs_tickets() { SPLIT_BATCH_DELAY_MAX } else { BATCH_DELAY_MAX };
         // With distant nodes, many commands are in flight even while the CPUs are idle.
-        if self.0.has_distant_peer() {
-            return;
-        }
-        loop {
-            let changed = self.0.queue_changed.notified();
-            let until = self.0.queue.lock().grows_until(self.0.units_max);
-            let Some(left) = until.and_then(|until| until.checked_duration_since(rt::now())) else { return };
-            if rt::timeout(left, changed).await.is_err() {
-                return;
+        while !me.has_distant_peer() {
+            let changed = pin!(me.queue_changed.notified());
+            let until = me.queue.lock().grows_until(me.units_max, delay_max);
+            let Some(left) = until.and_then(|until| until.checked_duration_since(rt::now())) else { break };
+            let started = pin!(wave.started());
+            if !matches!(rt::timeout(left, select(started, changed)).await, Ok(Either::Right(_))) {
+                break;
             }
         }
+        wave.start();
     }
 
     /// Dequeues the next batch. It uses at most half of the in-flight budget, so that one batch can be prepared while
     /// another is in flight.
-    fn next_batch(&self) -> Option<(Vec<Proposal>, usize)> {
+    fn next_batch(&self) -> Option<Batch> {
         let mut queue = self.0.queue.lock();
         let mut batch = Vec::new();
         let mut total = 0;
@@ -258,11 +288,15 @@ impl Proposals {
         }
         queue.units = if queue.waiting.is_empty() { 0 } else { queue.units.saturating_sub(total) };
         queue.running = !batch.is_empty();
-        (!batch.is_empty()).then_some((batch, total))
+        let wave_commands = queue.wave.take().map_or(0, |wave| wave.commands()).max(batch.len());
+        if !queue.waiting.is_empty() {
+            queue.wave = Some(self.0.pacer.add(0));
+        }
+        (!batch.is_empty()).then_some(Batch { proposals: batch, units: total, wave_commands })
     }
 
-    async fn propose(&self, batch: Vec<Proposal>, permit: OwnedSemaphorePermit) {
-        let me = &self.0;
+    async fn propose(&self, batch: Batch, permit: OwnedSemaphorePermit) {
+        let (me, Batch { proposals: batch, wave_commands, .. }) = (&self.0, batch);
         // Read the time before checking leadership, so that this node is known to have been the leader until then.
         let now = rt::now();
         if !me.raft.is_leader() {
@@ -301,14 +335,14 @@ impl Proposals {
         });
         match me.raft.propose_all(stamped).await {
             Ok(results) => {
-                let (me, count, stamped_batch) = (me.clone(), calls.len(), turn.end());
-                me.queue.lock().proposed += count;
+                let (me, stamped_batch) = (me.clone(), turn.end());
+                me.queue.lock().proposed += wave_commands;
                 let steps = WriteTracer::new(me.raft.clone(), me.slowest.clone());
                 rt::spawn(async move {
                     let results = results.map(|proposed| me.stamper.retry_if_rejected(proposed));
                     reply_to_all(&me.replies, calls, results, steps).await;
                     drop(stamped_batch);
-                    me.queue.lock().proposed -= count;
+                    me.queue.lock().proposed -= wave_commands;
                     me.queue_changed.notify_waiters();
                     drop(permit);
                 });
@@ -361,19 +395,22 @@ mod tests {
         let sender = node.attach(Role::Consensus).sender(Role::Gateway, Channel::Client);
         let (replies, arrived) = (GatewayReplies::new([Outbox::for_sender(&sender, || {})]), rt::now());
         let deadline = Deadline::after(0, Duration::ZERO);
-        let grows_until = |waiting, units, proposed| {
+        let grows_until = |waiting, in_wave, units, proposed| {
             let waiting = (0..waiting).map(|call| Proposal {
                 call: replies.call(0, call),
                 command: Bytes::new(),
                 deadline,
                 arrived,
             });
-            Queue { waiting: waiting.collect(), units, running: true, proposed }.grows_until(1600)
+            let wave = Some(Pacer::default().add(in_wave));
+            Queue { waiting: waiting.collect(), units, running: true, wave, proposed }
+                .grows_until(1600, BATCH_DELAY_MAX)
         };
-        assert_eq!(grows_until(5, 10, 30), Some(arrived + BATCH_DELAY_MAX));
-        assert_eq!(grows_until(1, 2, 3), None, "the load is light");
-        assert_eq!(grows_until(30, 60, 30), None, "the batch has enough commands");
-        assert_eq!(grows_until(1, 100, 30), None, "waiting could fill the queue");
+        assert_eq!(grows_until(5, 20, 10, 30), Some(arrived + BATCH_DELAY_MAX));
+        assert_eq!(grows_until(1, 1, 2, 3), None, "the load is light");
+        assert_eq!(grows_until(30, 0, 60, 30), None, "the batch has enough commands");
+        assert_eq!(grows_until(5, 30, 10, 30), None, "the wave has enough commands");
+        assert_eq!(grows_until(1, 1, 100, 30), None, "waiting could fill the queue");
     }
 
     /// A member that has not reported its limit may be about to do so, so it must not cause a permanent rejection.
@@ -395,6 +432,7 @@ mod tests {
             rpc.clone(),
             replies.clone(),
             Arc::new(HybridClock::new(500, 0)),
+            Pacer::default(),
             FirstEntry {
                 group: follower.replica.group(),
                 node: ME,

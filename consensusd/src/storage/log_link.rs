@@ -1,7 +1,8 @@
 //! The log channel to a storage shard. Operations are acknowledged by the ring's head. Requests are matched to their
 //! responses by number, and resent after storaged restarts.
 //!
-//! All of this code runs on one thread, and locks are never held across an await.
+//! Any thread may send. Only the shard's consensus thread calls [`LogLink::receive`] and [`LogLink::progress`]. Locks
+//! are never held across an await.
 
 use mareedb_ipc::wire::storage::{FromStorage, StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::{Encoded, RandomId};
@@ -167,7 +168,7 @@ impl LogLink {
     }
 
     /// Sends an operation that nothing waits for. It becomes visible with the next message, which saves storaged a
-    /// wake-up, and in any case before the main loop next sends anything to gatewayd.
+    /// wake-up, or with the next call of [`LogLink::progress`].
     pub async fn send_with_next(&self, operation: &ToStorage) {
         let written = self.inner.lock().sender.try_send(operation);
         if !matches!(written, Ok(Some(_))) {
@@ -195,6 +196,10 @@ impl LogLink {
         let (reply, response) = oneshot::channel();
         let number = {
             let mut inner = self.inner.lock();
+            // RAFT-2: check under the lock, so that a session that closes concurrently finds the request and drops it.
+            if closed.as_ref().is_some_and(|closed| closed.load(Ordering::Relaxed)) {
+                return StorageResponse::Failed { message: "the group has stopped".into() };
+            }
             let number = inner.add(body, Some(reply), closed);
             inner.send_requests();
             self.watch_head(&inner);

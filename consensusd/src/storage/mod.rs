@@ -3,6 +3,7 @@
 pub(crate) mod apply;
 pub mod log_link;
 pub mod session;
+pub mod shard_map;
 
 use mareedb_ipc::wire::stable::log::{KeyRange, SnapshotMeta};
 use mareedb_ipc::wire::storage::{ReplicaState, StorageResponse};

@@ -29,10 +29,9 @@ impl StorageSession {
 
     /// Like [`LogLink::request`], but fails once the session is closed.
     pub async fn request(&self, body: StorageRequest) -> StorageResponse {
-        if self.closed.load(Ordering::Relaxed) {
-            return StorageResponse::Failed { message: "the group has stopped".into() };
-        }
-        if let StorageRequest::Apply { upto, .. } = &body {
+        if let StorageRequest::Apply { upto, .. } = &body
+            && !self.closed.load(Ordering::Relaxed)
+        {
             *self.applying.lock() = Some(*upto);
         }
         self.link.request_until(Some(self.closed.clone()), body).await

@@ -24,6 +24,7 @@ faults! {
     LeaseReads,
     /// A leader that was restored without an election uses the Raft library's read index (LIN-1).
     RestoredReads,
+    ShardsBeforeFinalize,
     /// A vote response is sent before the vote is durable (RAFT-1).
     VoteNotAwaited,
     /// An append is acknowledged before it is durable (RAFT-2).

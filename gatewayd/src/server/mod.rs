@@ -26,10 +26,11 @@ use fast_path::{ClientSocket, relay};
 use mareedb_config::TlsMode;
 use mareedb_planted::planted;
 use middleware::Gate;
-use nix::sys::socket::{setsockopt, sockopt};
+use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt};
 use serving::{Protocol, serve_http};
 use socket2::SockRef;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
@@ -89,8 +90,8 @@ pub async fn serve(context: ServerContext, listener: TcpListener, gate: Gate) {
             Ok(()) = paused.changed() => continue,
             accepted = listener.accept() => accepted,
         };
-        let stream = match accepted {
-            Ok((stream, _)) => MovableStream::new(stream),
+        let (is_peer, stream) = match accepted {
+            Ok((stream, _)) => (gate.port() == Port::Grpc && has_sent_magic(&stream), MovableStream::new(stream)),
             Err(error) => {
                 // Either there are too many open files, or the connection was aborted before it was accepted.
                 tracing::warn!(%error, "failed to accept a connection");
@@ -105,17 +106,29 @@ pub async fn serve(context: ServerContext, listener: TcpListener, gate: Gate) {
         let connected = context.clients.subscribe();
         // Peers need no slot, so one is acquired only once the connection is known to be a client's.
         let (shared, gate, slots) = (context.clone(), gate.for_connection(queue.on_accepted()), slots.clone());
-        context.workers.serve(&mut connections, async move {
+        let connection = async move {
             if let Err(error) = serve_connection(shared, stream, connected, gate, slots).await {
                 tracing::debug!(%error, "connection closed");
             }
-        });
+        };
+        // After a restart, the peers' streams must not wait on a worker behind the clients that depend on them.
+        if is_peer {
+            connections.spawn(connection);
+        } else {
+            context.workers.serve(&mut connections, connection);
+        }
     }
     drop(listener);
     let drained = timeout(STOP_LIMIT, async { while connections.join_next().await.is_some() {} });
     if drained.await.is_err() {
         tracing::info!("closing connections that are still open after the shutdown grace period");
     }
+}
+
+/// Returns whether the first bytes of a plaintext peer stream have already arrived.
+fn has_sent_magic(stream: &TcpStream) -> bool {
+    let mut first = [0; MAGIC.len()];
+    recv(stream.as_raw_fd(), &mut first, MsgFlags::MSG_PEEK) == Ok(first.len()) && first == *MAGIC
 }
 
 type ServeResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;

@@ -98,21 +98,25 @@ pub(crate) async fn serve(
     // Take the timestamp before accepting the peer, so that all of its calls are newer.
     let connected_at = router.pauses.connected_now();
     framed.send(Frame::Accept(Box::new(own_hello))).await?;
-    let served = async {
-        match purpose.way() {
-            Some(way) => {
-                // LIVE-13: Raft's traffic moves to the main thread. Dropping the set ends the task.
-                let mut task = JoinSet::new();
-                task.spawn_on(serve_frames(peers.clone(), hello, way, framed), workers.main());
-                task.join_next().await.map_or(Ok(()), |served| served?)
-            }
-            // BFT-10: discard forwarded calls, because this node would sign them as its own.
-            None if router.is_bft() => tokio::io::copy(framed.get_mut(), &mut tokio::io::sink()).await.map(drop),
-            None => serve_calls(router.clone(), connected_at, (&hello.identity, certificate.is_some()), framed).await,
+    // Dropping the set ends the task.
+    let mut task = JoinSet::new();
+    match purpose.way() {
+        // LIVE-13: Raft's traffic runs on the main thread, and nothing else does.
+        Some(way) => task.spawn_on(serve_frames(peers.clone(), hello, way, framed), workers.main()),
+        None => {
+            let (router, has_tls) = (router.clone(), certificate.is_some());
+            let serve = async move {
+                if router.is_bft() {
+                    // BFT-10: discard forwarded calls, because this node would sign them as its own.
+                    return tokio::io::copy(framed.get_mut(), &mut tokio::io::sink()).await.map(drop);
+                }
+                serve_calls(router, connected_at, (&hello.identity, has_tls), framed).await
+            };
+            task.spawn_on(serve, workers.next())
         }
     };
     tokio::select! {
-        served = served => served,
+        Some(served) = task.join_next() => served?,
         // FORM-2: the peer reconnects and learns the new identity, which may belong to a different cluster.
         _ = identities.changed() => Ok(()),
         () = peers.tls.outdated(renewals, certificate) => Ok(()),

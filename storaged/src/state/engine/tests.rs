@@ -406,7 +406,8 @@ fn overwritten_data_does_not_accumulate_in_free_levels() {
 fn a_small_tree_is_not_rewritten_for_a_few_small_flushes() {
     let (engine, _dir) = create();
     // The values differ, so that they cannot be compressed.
-    let value = |number: u8| Vec::from_iter((0..64).map(|at| xxhash_rust::xxh3::xxh3_64(&[number, at]).to_le_bytes()[0]));
+    let value =
+        |number: u8| Vec::from_iter((0..64).map(|at| xxhash_rust::xxh3::xxh3_64(&[number, at]).to_le_bytes()[0]));
     (0..100).for_each(|number| write(&engine, [key(number)], Some(&value(number))));
     flush(&engine);
     let overwrite = |keys: std::ops::Range<u8>| {

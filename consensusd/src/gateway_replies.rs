@@ -11,8 +11,9 @@ use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::members::MembersReply;
 use mareedb_ipc::wire::tamperlock::{ChainError, ChainReply};
 use mareedb_ipc::{Outbox, PushError};
+use mareedb_planted::planted;
+use parking_lot::RwLock;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Sends replies and announcements to gatewayd. A reply returns on the link of its call. Link 0 is the client channel,
 /// and the others belong to gatewayd's workers.
@@ -22,8 +23,9 @@ pub struct GatewayReplies {
 
 struct Link {
     outbox: Arc<Outbox>,
-    /// The current run of gatewayd, incremented on each `Hello` on this link.
-    run: AtomicU64,
+    /// The current run of gatewayd, incremented on each `Hello` on this link. CALL-1: it stays locked while a reply is
+    /// queued, because another thread could otherwise start the next run between the check and the reply.
+    run: RwLock<u64>,
 }
 
 /// Identifies a call by its link, its number and the run of gatewayd that made it.
@@ -37,19 +39,20 @@ pub struct Call {
 impl GatewayReplies {
     /// Creates a sender that queues replies in one outbox per link.
     pub fn new(outboxes: impl IntoIterator<Item = Arc<Outbox>>) -> Arc<GatewayReplies> {
-        let links = outboxes.into_iter().map(|outbox| Link { outbox, run: AtomicU64::new(0) });
+        let links = outboxes.into_iter().map(|outbox| Link { outbox, run: RwLock::new(0) });
         Arc::new(GatewayReplies { links: links.collect() })
     }
 
     /// Records that gatewayd has attached to a link, and drops the messages queued there for its previous run.
     pub fn gateway_started(&self, link: usize) {
-        self.links[link].run.fetch_add(1, Ordering::Relaxed);
+        let mut run = self.links[link].run.write();
+        *run += 1;
         self.links[link].outbox.clear();
     }
 
     /// Tags a call number with its link and the current run of gatewayd.
     pub fn call(&self, link: usize, number: u64) -> Call {
-        Call { link, number, run: self.links[link].run.load(Ordering::Relaxed) }
+        Call { link, number, run: *self.links[link].run.read() }
     }
 
     /// Sends a message that is not a reply to a call.
@@ -66,7 +69,12 @@ impl GatewayReplies {
 
     fn send_reply(&self, call: Call, message: &FromConsensus) -> Result<(), PushError> {
         let link = &self.links[call.link];
-        if call.run == link.run.load(Ordering::Relaxed) {
+        let run = link.run.read();
+        if call.run == *run {
+            planted!(ReplyOutlivesRun => {
+                drop(run);
+                std::thread::yield_now();
+            });
             return link.outbox.push(message);
         }
         Ok(())
@@ -151,5 +159,25 @@ mod tests {
         let (first, _) = receiver.try_recv::<FromConsensus>().unwrap().unwrap();
         assert_eq!(first, FromConsensus::ReadIndex { call: 7, result: Ok(2) });
         assert!(receiver.try_recv::<FromConsensus>().unwrap().is_none());
+    }
+
+    #[test]
+    fn call_1_no_thread_queues_a_reply_after_the_next_run_has_started() {
+        let node = NodeInProcess::small("{}");
+        let mut sender = node.attach(Role::Consensus).sender(Role::Gateway, Channel::Client);
+        let (queued, first_reply) = std::sync::mpsc::channel();
+        let outbox = Outbox::for_sender(&sender, move || queued.send(()).unwrap());
+        let replies = GatewayReplies::new([outbox.clone()]);
+        for _ in 0..100 {
+            let call = replies.call(0, 7);
+            std::thread::scope(|scope| {
+                scope.spawn(|| (0..200).for_each(|_| replies.read_index(call, Ok(1))));
+                first_reply.recv().unwrap();
+                replies.gateway_started(0);
+            });
+            first_reply.try_iter().for_each(drop);
+            outbox.flush(&mut sender).unwrap();
+            assert_eq!(sender.written(), 0, "CALL-1: the new run got a reply to a call of the previous one");
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Background tasks for an event loop that must not block. Each task delivers its result as an event.
 
-use crate::rt;
+use crate::rt::Thread;
 use std::sync::Arc;
 use tokio::sync::{Notify, mpsc};
 
@@ -40,10 +40,21 @@ impl<E: Send + 'static> Tasks<E> {
 impl<E: Send + 'static> Spawner<E> {
     /// Spawns a task whose result is delivered as an event.
     pub(crate) fn spawn(&self, task: impl Future<Output: Into<E>> + Send + 'static) {
-        let (sender, wake) = (self.sender.clone(), self.wake.clone());
-        rt::spawn(async move {
-            let _ = sender.send(task.await.into());
-            wake.notify_one();
+        self.spawn_on(&Thread::current(), task);
+    }
+
+    /// Like [`Spawner::spawn`], but runs the task on the given thread.
+    pub(crate) fn spawn_on(&self, thread: &Thread, task: impl Future<Output: Into<E>> + Send + 'static) {
+        let spawner = Spawner { wake: self.wake.clone(), sender: self.sender.clone() };
+        thread.spawn(async move {
+            let event = task.await.into();
+            spawner.send(event);
         });
+    }
+
+    /// Delivers an event.
+    pub(crate) fn send(&self, event: E) {
+        let _ = self.sender.send(event);
+        self.wake.notify_one();
     }
 }

@@ -70,19 +70,21 @@ pub enum Waiter {
     Gateway,
     /// One of gatewayd's workers.
     Worker(u16),
-    /// consensusd's event loop.
+    /// consensusd's main loop, which also serves the groups of shard 0.
     Consensus,
     /// A shard's main loop.
     Shard(u16),
     /// A reader thread.
     Reader(u16),
+    /// consensusd's thread for the groups of another shard.
+    Groups(u16),
 }
 impl Waiter {
     /// Returns the process that the thread belongs to.
     pub fn role(self) -> Role {
         match self {
             Waiter::Gateway | Waiter::Worker(_) => Role::Gateway,
-            Waiter::Consensus => Role::Consensus,
+            Waiter::Consensus | Waiter::Groups(_) => Role::Consensus,
             Waiter::Shard(_) | Waiter::Reader(_) => Role::Storage,
         }
     }
@@ -176,6 +178,7 @@ impl Topology {
         waiters.extend((0..self.shards).map(Waiter::Shard));
         waiters.extend((0..self.readers).map(Waiter::Reader));
         waiters.extend((0..self.workers).map(Waiter::Worker));
+        waiters.extend((1..self.shards).map(Waiter::Groups));
         waiters
     }
 
@@ -187,6 +190,7 @@ impl Topology {
             (Role::Gateway, _) => Waiter::Gateway,
             (Role::Storage, Channel::Read(reader)) => Waiter::Reader(reader),
             (Role::Storage, Channel::Log(shard)) => Waiter::Shard(shard),
+            (_, Channel::Log(shard @ 1..)) => Waiter::Groups(shard),
             _ => Waiter::Consensus,
         }
     }

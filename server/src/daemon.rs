@@ -91,7 +91,7 @@ fn dispatch(role: Role, inheritance: Inheritance, config: Config) -> ExitCode {
     let status_page = inheritance.status_page();
     match role {
         Role::Consensus => {
-            block_on(&status_page, mareedb_consensusd::EVENT_INTERVAL, mareedb_consensusd::run(inheritance, config))
+            block_on(&status_page, mareedb_consensusd::rt::EVENT_INTERVAL, mareedb_consensusd::run(inheritance, config))
         }
         Role::Gateway => block_on(
             &status_page,

@@ -8,11 +8,14 @@ use crate::tamperlock::compare::Comparison;
 use bytes::Bytes;
 use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
+use mareedb_ipc::wire::storage::FromStorage;
 use mareedb_ipc::wire::tamperlock::ChainStatus;
 use mareedb_ipc::wire::{GroupId, LogPosition};
 
 /// The result of a task.
 pub(super) enum Event {
+    /// A shard has sent a message that is not the response to a request.
+    Storage(u16, Box<FromStorage>),
     /// The node record with this name is durable.
     RecordSaved(String),
     /// A task for a group's chain has finished.

@@ -11,7 +11,6 @@ use crate::partitions::leaders::Leaders;
 use crate::replica::Replica;
 use crate::replica::proposals::Pacer;
 use crate::rpc::peers::{EntryAges, SAMPLE_MS};
-use crate::rt;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -141,7 +140,7 @@ impl Groups {
 
     /// Rebuilds the list of awake replicas if any replica has woken up.
     pub(super) fn refresh_awake_if_woken(&mut self) {
-        if self.has_any_woken.swap(false, Ordering::Relaxed) {
+        if self.has_any_woken.swap(false, Ordering::Acquire) {
             self.refresh_awake();
         }
     }
@@ -226,7 +225,7 @@ impl Groups {
     /// Shuts down all replicas permanently.
     pub(super) fn shut_down_all(&mut self) {
         for replica in std::mem::take(&mut self.replicas).into_values() {
-            rt::spawn(async move { replica.shut_down().await });
+            replica.thread().clone().spawn(async move { replica.shut_down().await });
         }
         self.awake.clear();
     }
@@ -283,7 +282,7 @@ impl Groups {
 
     pub(super) fn restart(&mut self, io: &Io, group: GroupId) {
         if let Some(replica) = self.remove(group) {
-            io.events.spawn(async move {
+            io.events.spawn_on(&replica.thread().clone(), async move {
                 replica.shut_down().await;
                 RaftEvent::ReplicaStopped(group)
             });
@@ -308,7 +307,7 @@ impl Groups {
             let followers = members.all().filter(|(_, location)| io.rpc.addresses().resolve(location) == addr);
             let followers = followers.map(|(id, _)| id).collect();
             let raft = replica.raft().clone();
-            rt::spawn(async move {
+            replica.thread().spawn(async move {
                 if let Err(error) = raft.reset_backoff(followers).await {
                     tracing::debug!(%error, "failed to reset the replication backoff");
                 }
@@ -405,10 +404,10 @@ impl Engine<'_> {
         }
     }
 
-    /// Makes a restarted storaged reapply the entries that its previous run had applied. Otherwise readers would have
-    /// to wait for the next write.
-    pub(super) fn apply_again(&self) {
-        for group in self.group_ids().into_iter().filter_map(|id| self.group(id)) {
+    /// Makes a restarted storaged reapply the entries that its previous run had applied in one shard's groups. Otherwise
+    /// readers would have to wait for the next write.
+    pub(super) fn apply_again(&self, is_in_shard: impl Fn(GroupId) -> bool) {
+        for group in self.group_ids().into_iter().filter(|id| is_in_shard(*id)).filter_map(|id| self.group(id)) {
             group.apply_again();
         }
     }

@@ -1,6 +1,7 @@
 //! The configuration, and the handles through which the main loop's parts reach the rest of the node.
 
 use super::events::Event;
+use super::shard_loop::Shard;
 use crate::clock::Clock;
 use crate::gateway_replies::GatewayReplies;
 use crate::rpc::PeerRpc;
@@ -23,7 +24,9 @@ pub(super) struct Io {
     pub started: Instant,
     pub status_page: StatusPageWriter,
     pub storage_status_page: StatusPageReader,
+    /// The link to shard 0, which stores the node's records and answers queries about any group.
     pub link: Arc<LogLink>,
+    pub shards: Vec<Shard>,
     pub replies: Arc<GatewayReplies>,
     pub rpc: Arc<PeerRpc>,
     pub clock: Arc<dyn Clock>,
@@ -39,6 +42,10 @@ pub(super) enum Drain {
 }
 
 impl Io {
+    pub(super) fn shard(&self, number: u16) -> &Shard {
+        &self.shards[usize::from(number)]
+    }
+
     /// Returns the milliseconds since the process started. All times in the main loop are on this scale.
     pub(super) fn now(&self) -> u64 {
         let elapsed = rt::now().saturating_duration_since(self.started);

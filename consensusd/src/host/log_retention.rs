@@ -3,7 +3,6 @@
 use super::io::Io;
 use crate::group::{ENTRIES_MAX, ENTRIES_RETAINED};
 use crate::replica::Replica;
-use crate::rt;
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::{LogPosition, ReplicaId};
 
@@ -93,7 +92,7 @@ pub(super) fn trim_log(io: &Io, replica: &Replica, logs: usize) {
         return;
     }
     let raft = replica.raft().clone();
-    rt::spawn(async move {
+    replica.thread().spawn(async move {
         let mut result = Ok(());
         if let Some(upto) = purge {
             result = raft.purge(upto).await;

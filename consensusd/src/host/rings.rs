@@ -1,16 +1,15 @@
-//! The main loop's rings. Each ring to gatewayd has an outbox in front of it.
+//! The main loop's rings to and from gatewayd. Each ring to gatewayd has an outbox in front of it, which all threads use.
 
+use crate::rt;
 use mareedb_ipc::wire::gateway::ToConsensus;
 use mareedb_ipc::wire::peer::{PeerChannel, PeerIn};
-use mareedb_ipc::wire::storage::FromStorage;
 use mareedb_ipc::{Channel, Inheritance, Outbox, Receiver, RingError, Role, Sender};
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
 
-/// consensusd's ring endpoints, except for the sender to storaged, which the log link owns.
-pub struct Channels {
-    from_storage: Receiver,
+struct Channels {
     /// The links for gatewayd's calls: the client channel, and then one for each worker.
     clients: Vec<(Sender, Receiver)>,
     to_peer: Sender,
@@ -20,17 +19,38 @@ pub struct Channels {
 }
 
 impl Channels {
-    /// Attaches to the rings.
-    pub fn take(inheritance: &mut Inheritance) -> Channels {
+    fn take(inheritance: &mut Inheritance) -> Channels {
         let workers = (0..inheritance.topology().workers).map(Channel::Worker);
         let ends = |channel| (inheritance.sender(Role::Gateway, channel), inheritance.receiver(Role::Gateway, channel));
         Channels {
             clients: [Channel::Client].into_iter().chain(workers).map(ends).collect(),
-            from_storage: inheritance.receiver(Role::Storage, Channel::Log(0)),
             to_peer: inheritance.sender(Role::Gateway, Channel::Peer),
             from_peer: inheritance.receiver(Role::Gateway, Channel::Peer),
             to_bulk: inheritance.sender(Role::Gateway, Channel::Bulk),
             from_bulk: inheritance.receiver(Role::Gateway, Channel::Bulk),
+        }
+    }
+}
+
+/// Wakes the main loop when a message is queued.
+struct Flusher {
+    wake: Arc<Notify>,
+    /// Whether each thread has a task that is about to wake the main loop.
+    is_scheduled: Vec<AtomicBool>,
+}
+
+impl Flusher {
+    /// Another thread first runs its ready tasks. The main loop would otherwise wake up for each reply of a batch.
+    fn request(self: &Arc<Self>) {
+        let thread = usize::from(rt::thread_number());
+        if thread == 0 {
+            self.wake.notify_one();
+        } else if !self.is_scheduled[thread].swap(true, Ordering::Relaxed) {
+            let me = self.clone();
+            rt::spawn(async move {
+                me.is_scheduled[thread].store(false, Ordering::Relaxed);
+                me.wake.notify_one();
+            });
         }
     }
 }
@@ -53,11 +73,14 @@ fn next<T: DeserializeOwned>(ring: &mut Receiver) -> Result<Option<T>, RingError
 }
 
 impl Rings {
-    /// Creates the outboxes. `wake` wakes the main loop, which must then call [`Rings::flush`].
-    pub(super) fn new(channels: Channels, wake: &Arc<Notify>) -> Rings {
+    /// Attaches to the rings. `wake` wakes the main loop, which must then call [`Rings::flush`].
+    pub(super) fn new(inheritance: &mut Inheritance, wake: &Arc<Notify>) -> Rings {
+        let channels = Channels::take(inheritance);
+        let is_scheduled = (0..inheritance.topology().shards).map(|_| AtomicBool::new(false)).collect();
+        let flusher = Arc::new(Flusher { wake: wake.clone(), is_scheduled });
         let outbox = |sender: &Sender| {
-            let wake = wake.clone();
-            Outbox::for_sender(sender, move || wake.notify_one())
+            let flusher = flusher.clone();
+            Outbox::for_sender(sender, move || flusher.request())
         };
         Rings {
             clients: channels.clients.iter().map(|(sender, _)| outbox(sender)).collect(),
@@ -87,10 +110,6 @@ impl Rings {
 
     pub(super) fn attachment(&self, link: usize) -> u64 {
         self.channels.clients[link].0.attachment()
-    }
-
-    pub(super) fn next_from_storage(&mut self) -> Result<Option<FromStorage>, RingError> {
-        next(&mut self.channels.from_storage)
     }
 
     /// Returns the next call and its link. A link is drained before the next one is tried.
@@ -129,7 +148,7 @@ impl Rings {
 
     /// Arms the doorbell for new messages. Returns `false` if messages are already waiting.
     pub(super) fn arm(&mut self) -> Result<bool, RingError> {
-        let mut idle = self.channels.from_storage.arm()?;
+        let mut idle = true;
         for (_, receiver) in &mut self.channels.clients {
             idle &= receiver.arm()?;
         }

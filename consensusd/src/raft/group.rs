@@ -13,6 +13,7 @@ use super::{C, Payload};
 use crate::messages::raft::{
     AppendRequest, AppendResponse, AppendResult, Membership, TransferError, VoteRequest, VoteResponse,
 };
+use crate::rt::Thread;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
@@ -50,6 +51,7 @@ pub struct Raft {
     restored: Option<Restored>,
     own: ReplicaId,
     timeline: Timeline,
+    thread: Thread,
 }
 
 /// The leadership that a replica resumes after a restart.
@@ -162,7 +164,7 @@ fn text(error: &impl std::fmt::Display) -> String {
 }
 
 impl Raft {
-    /// Starts the replica `own`.
+    /// Starts the replica `own` on the calling thread.
     ///
     /// `clean` means that no log entry can have been lost, so a leader may resume its leadership (RAFT-3). `restored`
     /// is the leadership that it resumes.
@@ -190,7 +192,13 @@ impl Raft {
             restored,
             own,
             timeline,
+            thread: Thread::current(),
         })
+    }
+
+    /// Returns the thread on which all tasks of this replica run (RAFT-8).
+    pub fn thread(&self) -> &Thread {
+        &self.thread
     }
 
     /// Returns the timestamps of the log entries' replication steps.

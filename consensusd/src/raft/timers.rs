@@ -62,19 +62,20 @@ impl Raft {
     pub fn send_heartbeat(&self) {
         let raft = self.clone();
         // Ignore errors. If the group has stopped, the host sees that in its status.
-        rt::spawn(async move { drop(raft.inner.trigger().heartbeat().await) });
+        self.thread().spawn(async move { drop(raft.inner.trigger().heartbeat().await) });
     }
 
     /// Runs a pre-vote, and starts an election if a majority would grant its vote.
     pub fn campaign_with_pre_vote(&self) {
         let raft = self.clone();
-        rt::spawn(async move { drop(raft.inner.trigger().elect(true).await) });
+        self.thread().spawn(async move { drop(raft.inner.trigger().elect(true).await) });
     }
 
     /// Renews the leader's lease if necessary. Must be called before each leader operation.
     ///
     /// openraft rejects writes once the lease has expired, so in that case this waits briefly for a heartbeat round.
     pub(super) async fn renew_lease(&self) {
+        assert!(self.thread().is_current(), "RAFT-8: a leader operation must run on the thread of its replica");
         self.wake();
         if self.has_timers() {
             return;

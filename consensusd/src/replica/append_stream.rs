@@ -8,7 +8,6 @@
 use crate::messages::raft::AppendRequest;
 use crate::raft::{Append, Raft};
 use crate::rpc::frame::{IN_FLIGHT_MAX, Response};
-use crate::rt;
 use crate::storage::log_link::LogLink;
 use futures::StreamExt;
 use parking_lot::Mutex;
@@ -80,9 +79,11 @@ impl IncomingStream {
                 }
             })
         };
-        let mut output = Box::pin(raft.append_stream(input));
-        let last = open.last.clone();
-        rt::spawn(async move {
+        let (last, raft) = (open.last.clone(), raft.clone());
+        raft.thread().clone().spawn(async move {
+            // This spawns a task, so it must be called on the replica's thread too.
+            let mut output = raft.append_stream(input);
+            drop(raft);
             let mut sequence = 0;
             while let Some(result) = output.next().await {
                 in_flight.sizes.lock().pop_front();

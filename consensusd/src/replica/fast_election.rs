@@ -86,7 +86,7 @@ impl Replica {
             return;
         };
         let (replica, term) = (self.clone(), leadership.term);
-        rt::spawn(async move {
+        self.thread().spawn(async move {
             replica.replace_leader(leader, term).await;
             drop(running);
         });

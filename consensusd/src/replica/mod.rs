@@ -21,7 +21,7 @@ use crate::raft::log_store::LogStore;
 use crate::raft::{Leadership, Raft, Status};
 use crate::rpc::PeerRpc;
 use crate::rpc::frame::Route;
-use crate::rt;
+use crate::rt::{self, Thread};
 use crate::storage::log_link::LogLink;
 use crate::storage::session::StorageSession;
 use append_stream::IncomingStream;
@@ -192,6 +192,14 @@ impl Replica {
     pub fn raft(&self) -> &Raft {
         &self.0.raft
     }
+    /// Returns the thread on which all tasks of this replica run (RAFT-8).
+    pub fn thread(&self) -> &Thread {
+        self.0.raft.thread()
+    }
+    /// Returns the link to the shard that stores this replica.
+    pub fn link(&self) -> &Arc<LogLink> {
+        &self.0.link
+    }
     /// Returns the current Raft status.
     pub fn status(&self) -> Status {
         self.0.raft.status()
@@ -294,7 +302,7 @@ impl Replica {
             return;
         }
         let replica = self.clone();
-        rt::spawn(async move {
+        self.thread().spawn(async move {
             // On failure, the next call retries.
             let _ = replica.0.proposals.write_first_entry().await;
         });
@@ -323,7 +331,7 @@ impl Replica {
     /// confirmed after the floor is raised, so a later leader requests its tickets after the revision was issued.
     pub fn close_revision(&self, call: Call, revision: Revision) {
         let me = self.clone();
-        rt::spawn(async move {
+        self.thread().spawn(async move {
             let (_, timeout) = me.raft().election_timeout();
             match rt::timeout(timeout, me.proposals().floor().close(revision)).await {
                 Ok(()) => me.0.reads.add(call),
@@ -336,7 +344,7 @@ impl Replica {
     /// timeout.
     pub fn campaign_first(&self) {
         let me = self.clone();
-        rt::spawn(async move {
+        self.thread().spawn(async move {
             let is_first = read_index::are_voters_new(me.raft().clone(), me.route(), me.rpc().clone()).await;
             if is_first
                 && me.raft().leadership().term == 0
@@ -385,7 +393,7 @@ impl Group for Replica {
             return;
         };
         let (link, group) = (self.0.link.clone(), self.group());
-        rt::spawn(async move {
+        self.thread().spawn(async move {
             link.request(StorageRequest::Apply { group, results_from: u64::MAX, upto }).await;
         });
     }

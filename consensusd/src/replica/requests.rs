@@ -5,7 +5,6 @@ use super::tickets::issuer::Witness;
 use super::{AcceptPolicy, Candidacy, Replica, SnapshotSources};
 use crate::messages::raft::{AppendRequest, Membership};
 use crate::rpc::frame::{Frame, Request, Response, Route};
-use crate::rt;
 use crate::storage::unexpected_response;
 use mareedb_ipc::wire::stable::command::Cause;
 use mareedb_ipc::wire::stable::hello::PeerHello;
@@ -82,7 +81,7 @@ impl Replica {
                     return;
                 };
                 let (replica, addr) = (self.clone(), addr.to_owned());
-                rt::spawn(async move {
+                self.thread().spawn(async move {
                     let response = replica.serve(route.from, other).await.unwrap_or_else(Response::Rejected);
                     drop(permit);
                     replica.respond(&addr, route, call, response);

@@ -4,7 +4,7 @@
 
 use crate::rpc::PeerRpc;
 use crate::rpc::round_trips::Distance;
-use crate::rt;
+use crate::rt::{self, Thread};
 use futures::StreamExt;
 use futures::future::{BoxFuture, Either, select};
 use futures::stream::FuturesUnordered;
@@ -37,6 +37,8 @@ struct Shared<T> {
     round: Box<dyn Fn() -> Round<T> + Send + Sync>,
     /// Returns the delay between overlapping rounds.
     overlap: Box<dyn Fn() -> Duration + Send + Sync>,
+    /// The thread that has created the queue. It runs the rounds for the callers of all threads.
+    thread: Thread,
     queue: Mutex<Queue<T>>,
     /// Notified whenever a caller is queued.
     queued: Notify,
@@ -65,6 +67,7 @@ impl<T: Clone + Send + 'static> Rounds<T> {
         Rounds(Arc::new(Shared {
             round: Box::new(round),
             overlap: Box::new(overlap),
+            thread: Thread::current(),
             queue: Mutex::new(Queue { waiting: Vec::new(), running: false }),
             queued: Notify::new(),
         }))
@@ -78,7 +81,7 @@ impl<T: Clone + Send + 'static> Rounds<T> {
             self.0.queued.notify_one();
         } else {
             let me = self.clone();
-            rt::spawn(async move { me.run().await });
+            self.0.thread.spawn(async move { me.run().await });
         }
     }
 

@@ -97,6 +97,15 @@ struct Inner {
 }
 
 impl Inner {
+    fn add_call(&mut self, channel: PeerChannel, addr: &str, route: Route, reply: Reply) -> Result<u64, RpcError> {
+        if self.down.contains(addr) {
+            return Err(RpcError::Disconnected(addr.to_owned()));
+        }
+        self.last_call += 1;
+        self.calls.insert(self.last_call, Call { addr: addr.to_owned(), channel, route, reply });
+        Ok(self.last_call)
+    }
+
     fn is_silent(&self, addr: &str, limit: Duration) -> bool {
         let received = self.received.get(addr);
         received.is_some_and(|at| rt::now().saturating_duration_since(*at) > limit)
@@ -233,7 +242,7 @@ impl PeerRpc {
 
     fn start_call<'a>(&'a self, channel: PeerChannel, addr: &'a str, route: Route) -> Result<Pending<'a>, RpcError> {
         let (reply, response) = oneshot::channel();
-        let call = self.add_call(channel, addr, route, Reply::Once(reply))?;
+        let call = self.inner.lock().add_call(channel, addr, route, Reply::Once(reply))?;
         Ok(Pending { rpc: self, addr, call, response })
     }
 
@@ -286,7 +295,8 @@ impl PeerRpc {
         silence: Duration,
     ) -> Result<(StreamCall, mpsc::Receiver<Result<Response, RpcError>>), RpcError> {
         let (reply, responses) = mpsc::channel(RESPONSES_MAX);
-        let (is_numbered, channel) = {
+        // The call is added under the same lock, so that a change of the channel on another thread closes it.
+        let (call, is_numbered, channel) = {
             let mut inner = self.inner.lock();
             if inner.is_silent(addr, silence) {
                 return Err(RpcError::Silent(addr.to_owned()));
@@ -294,22 +304,10 @@ impl PeerRpc {
             inner.received.entry(addr.to_owned()).or_insert_with(rt::now);
             let is_numbered = inner.numbering.contains(addr);
             let channel = if is_numbered { inner.bulk_channel(addr) } else { PeerChannel::Peer };
-            (is_numbered, channel)
+            (inner.add_call(channel, addr, route, Reply::Stream(reply))?, is_numbered, channel)
         };
-        let call = self.add_call(channel, addr, route, Reply::Stream(reply))?;
         let stream = StreamCall { rpc: self.clone(), addr: addr.to_owned(), route, call, is_numbered, channel };
         Ok((stream, responses))
-    }
-
-    fn add_call(&self, channel: PeerChannel, addr: &str, route: Route, reply: Reply) -> Result<u64, RpcError> {
-        let mut inner = self.inner.lock();
-        if inner.down.contains(addr) {
-            return Err(RpcError::Disconnected(addr.to_owned()));
-        }
-        inner.last_call += 1;
-        let call = inner.last_call;
-        inner.calls.insert(call, Call { addr: addr.to_owned(), channel, route, reply });
-        Ok(call)
     }
 
     /// Delivers a response to the call with the given number.

@@ -1,4 +1,4 @@
-//! Tasks and timers. They come from Tokio or, with the `simulation` feature, from the simulation that the current
+//! Threads, tasks and timers. They come from Tokio or, with the `simulation` feature, from the simulation that the current
 //! thread has entered (ADR 18).
 //!
 //! All code in this crate must use this module so that it can be simulated. `clippy.toml` enforces this.
@@ -11,6 +11,9 @@ pub use switch::{Elapsed, Sleep, sleep, sleep_until, spawn, timeout};
 
 #[cfg(not(feature = "simulation"))]
 pub use tokio_only::{sleep, sleep_until, spawn, timeout};
+
+mod thread;
+pub use thread::{EVENT_INTERVAL, Thread, thread_number};
 
 pub use mareedb_ipc::world::now;
 

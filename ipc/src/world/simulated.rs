@@ -19,8 +19,14 @@ pub trait World {
     fn uptime_us(&self) -> u64;
     /// Fills `bytes` with pseudorandom data derived from the seed.
     fn fill_random(&self, bytes: &mut [u8]);
-    /// Spawns a task that runs until it completes or the current process exits.
-    fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>);
+    /// Returns the number of the current logical thread within its process.
+    fn thread(&self) -> u16;
+    /// Spawns a task on a logical thread. It runs until it completes or the current process exits.
+    fn spawn_on(&self, thread: u16, task: Pin<Box<dyn Future<Output = ()> + Send>>);
+    /// Spawns a task on the current logical thread.
+    fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
+        self.spawn_on(self.thread(), task);
+    }
     /// Wakes a task when the current process's clock reaches `at`. Returns a timer id for [`World::cancel`].
     fn wake_at(&self, at: Instant, waker: &Waker) -> (u64, u64);
     /// Cancels a timer that has not fired.

@@ -286,6 +286,7 @@ faults! {
     RangeEndUnchecked,
     ReadCheckedOnce,
     RebuildIgnored,
+    ReplyOutlivesRun,
     RestartMovesLeaders,
     RestoreOmitsUsers,
     RetryRenumbered,

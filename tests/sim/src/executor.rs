@@ -60,6 +60,8 @@ type Body = Pin<Box<dyn Future<Output = ()>>>;
 
 struct Task {
     process: Option<Process>,
+    /// The logical thread within the process.
+    thread: u16,
     /// The task's future, or `None` while it is being polled.
     body: Option<Body>,
     waker: Waker,
@@ -133,12 +135,14 @@ pub struct Executor {
     next_task: Cell<u64>,
     /// The numbers of the ready tasks, in ascending order.
     ready: RefCell<Vec<u64>>,
-    /// Ready tasks of processes that are stopped.
+    /// Ready tasks of stopped processes and stalled threads.
     held: RefCell<BTreeSet<u64>>,
     woken: Arc<Mutex<Vec<u64>>>,
     due: RefCell<BTreeMap<(u64, u64), Due>>,
     next_due: Cell<u64>,
     running: Cell<Option<Process>>,
+    running_thread: Cell<u16>,
+    stalled: RefCell<BTreeSet<(Process, u16)>>,
     alive: RefCell<BTreeSet<Process>>,
     stopped: RefCell<BTreeSet<Process>>,
     clocks: RefCell<Vec<Clocks>>,
@@ -165,6 +169,8 @@ impl Executor {
             due: RefCell::default(),
             next_due: Cell::new(0),
             running: Cell::new(None),
+            running_thread: Cell::new(0),
+            stalled: RefCell::default(),
             alive: RefCell::default(),
             stopped: RefCell::default(),
             clocks: RefCell::new(vec![Clocks::default(); nodes]),
@@ -261,10 +267,25 @@ impl Executor {
 
     /// Spawns a task in `process`, or in the simulator itself if that is `None`.
     pub fn spawn(&self, process: Option<Process>, body: impl Future<Output = ()> + 'static) {
-        self.add(process, Box::pin(body));
+        self.add(process, 0, Box::pin(body));
     }
 
-    fn add(&self, process: Option<Process>, body: Body) {
+    /// Spawns a task on a logical thread of a process.
+    pub fn spawn_on_thread(&self, process: Process, thread: u16, body: impl Future<Output = ()> + 'static) {
+        self.add(Some(process), thread, Box::pin(body));
+    }
+
+    /// Holds back the tasks of one logical thread for `ns` nanoseconds, while the process's other threads continue.
+    pub fn stall_thread(self: &Rc<Self>, process: Process, thread: u16, ns: u64) {
+        self.stalled.borrow_mut().insert((process, thread));
+        let executor = self.clone();
+        self.after(ns, move || {
+            executor.stalled.borrow_mut().remove(&(process, thread));
+            executor.woken.lock().extend(executor.held.take());
+        });
+    }
+
+    fn add(&self, process: Option<Process>, thread: u16, body: Body) {
         if process.is_some_and(|process| !self.is_alive(process)) {
             // The task comes from a destructor of the killed process.
             return;
@@ -272,7 +293,7 @@ impl Executor {
         let number = self.next_task.get();
         self.next_task.set(number + 1);
         let waker = Waker::from(Arc::new(TaskWaker { number, woken: self.woken.clone() }));
-        let task = Task { process, body: Some(body), waker };
+        let task = Task { process, thread, body: Some(body), waker };
         self.tasks.borrow_mut().insert(number, task);
         self.woken.lock().push(number);
     }
@@ -370,11 +391,12 @@ impl Executor {
                 let at = if ready.len() == 1 { 0 } else { self.order.borrow_mut().index(ready.len()) };
                 ready.remove(at)
             };
-            let process = match self.tasks.borrow().get(&number) {
-                Some(task) => task.process,
+            let (process, thread) = match self.tasks.borrow().get(&number) {
+                Some(task) => (task.process, task.thread),
                 None => continue,
             };
-            let stopped = process.is_some_and(|process| self.stopped.borrow().contains(&process));
+            let stopped =
+                process.is_some_and(|it| self.is_stopped(it) || self.stalled.borrow().contains(&(it, thread)));
             if stopped {
                 self.held.borrow_mut().insert(number);
             } else {
@@ -388,6 +410,7 @@ impl Executor {
             let mut tasks = self.tasks.borrow_mut();
             let task = tasks.get_mut(&number).expect("the selected task should exist");
             let body = task.body.take().expect("the task should not already be running");
+            self.running_thread.set(task.thread);
             (task.process, body, task.waker.clone())
         };
         self.steps.set(self.steps.get() + 1);
@@ -421,6 +444,7 @@ impl Executor {
             }
         };
         drop(finished);
+        self.running_thread.set(0);
         self.running.set(None);
         Ok(())
     }
@@ -481,8 +505,12 @@ impl World for Executor {
         }
     }
 
-    fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        self.add(self.running.get(), task);
+    fn thread(&self) -> u16 {
+        self.running_thread.get()
+    }
+
+    fn spawn_on(&self, thread: u16, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
+        self.add(self.running.get(), thread, task);
     }
 
     fn wake_at(&self, at: Instant, waker: &Waker) -> (u64, u64) {

@@ -15,8 +15,9 @@ use super::io::Io;
 use super::mode::Mode;
 use super::node::Node;
 use super::raft::RaftMode;
-use super::rings::{Channels, Rings};
-use super::stored::StoredState;
+use super::rings::Rings;
+use super::shard_loop::{ShardLoop, Watchdog};
+use super::stored::{Report, Reported, StoredState};
 use super::tamperlock::{ChainHandler, ChainUpdate, TamperLock};
 use super::timer::{MAINTENANCE_MS, PING_MS, RECONCILE_MS, Schedule};
 use crate::bft::Validator;
@@ -26,14 +27,13 @@ use crate::gateway_replies::GatewayReplies;
 use crate::replica::Replica;
 use crate::rpc::PeerRpc;
 use crate::rpc::command_limit::CommandLimit;
-use crate::rt;
-use crate::storage::log_link::LogLink;
+use crate::rt::{self, Thread};
 use crate::tasks::Tasks;
 use mareedb_config::Config;
 use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::storage::FromStorage;
 use mareedb_ipc::wire::{GroupId, RandomId};
-use mareedb_ipc::{Gauge, RingError, Sender, StatusPageReader, StatusPageWriter};
+use mareedb_ipc::{Gauge, Inheritance, RingError, Role};
 use std::sync::Arc;
 use tokio::sync::Notify;
 
@@ -43,6 +43,8 @@ const BATCH: usize = 256;
 /// The state of consensusd.
 pub struct Host {
     rings: Rings,
+    first_shard: ShardLoop,
+    watchdog: Watchdog,
     events: Tasks<Event>,
     node: Node,
     mode: Mode,
@@ -50,23 +52,30 @@ pub struct Host {
 }
 
 impl Host {
-    /// Creates a host on the given rings. `name` is this node's configured name or host name. `wake` is notified
+    /// Creates a host on the inherited rings. `name` is this node's configured name or host name. `wake` is notified
     /// whenever [`Host::turn`] must be called.
+    ///
+    /// The calling thread serves shard 0, and `threads` has a thread for each further shard. The caller must run the
+    /// returned loops on them.
     pub fn new(
         config: Config,
         name: String,
-        status_page: StatusPageWriter,
-        storage_status_page: StatusPageReader,
-        channels: Channels,
-        to_storage: Sender,
+        inheritance: &mut Inheritance,
+        threads: Vec<Thread>,
         wake: Arc<Notify>,
-    ) -> Host {
-        let rings = Rings::new(channels, &wake);
+    ) -> (Host, Vec<ShardLoop>) {
+        let (status_page, storage_status_page) =
+            (inheritance.status_page(), inheritance.peer_status_page(Role::Storage));
+        let (rings, events) = (Rings::new(inheritance, &wake), Tasks::new(wake.clone()));
+        let first_shard = ShardLoop::new(inheritance, 0, Thread::current(), wake.clone(), events.spawner());
+        let attach = |(number, thread)| ShardLoop::new(inheritance, number, thread, Arc::default(), events.spawner());
+        let other_shards: Vec<ShardLoop> = (1..).zip(threads).map(attach).collect();
+        let shards = [&first_shard].into_iter().chain(&other_shards).map(|it| it.shard().clone()).collect();
+        let link = first_shard.shard().link.clone();
         let replies = GatewayReplies::new(rings.clients().iter().cloned());
-        let limit = CommandLimit::new(to_storage.max_message(), rings.message_max());
+        let limit = CommandLimit::new(link.message_max(), rings.message_max());
         let limit = limit.stored_on(status_page.clone());
         let rpc = PeerRpc::new(rings.peer().clone(), rings.bulk().clone(), limit);
-        let link = LogLink::new(to_storage, wake.clone());
 
         let held_ms = status_page.reader().get(Gauge::ClockHeldMs);
         let is_ahead = held_ms > config.cluster.max_clock_offset_ms;
@@ -75,7 +84,6 @@ impl Host {
         #[cfg(feature = "faults")]
         let clock = HybridClock::with_offset_file(&config.server.data_dir, config.cluster.max_clock_offset_ms, held_ms);
 
-        let events = Tasks::new(wake.clone());
         let io = Arc::new(Io {
             config,
             run: u64::try_from(RandomId::generate().0 >> 64).expect("the upper half of a u128 fits in u64"),
@@ -83,6 +91,7 @@ impl Host {
             status_page,
             storage_status_page,
             link,
+            shards,
             replies,
             rpc,
             clock: Arc::new(clock),
@@ -94,20 +103,21 @@ impl Host {
         };
         let node = Node {
             schedule: Schedule::default(),
-            stored: StoredState::default(),
+            stored: StoredState::new(&io.config, inheritance.topology().shards),
             cluster: Cluster::new(&io, name),
             health: Health::new(is_ahead.then_some(held_ms)),
             tamperlock: TamperLock::new(io.clone()),
             requests: Requests::default(),
             io,
         };
-        Host { rings, events, node, mode, announcer: Announcer::default() }
+        let (watchdog, announcer) = (Watchdog::default(), Announcer::default());
+        (Host { rings, first_shard, watchdog, events, node, mode, announcer }, other_shards)
     }
 
     /// Announces this process to gatewayd and storaged.
     pub fn hello(&mut self) {
         (0..self.rings.clients().len()).for_each(|link| self.hello_to_gateway(link));
-        self.node.stored.request(&self.node.io);
+        self.node.stored.request_all(&self.node.io);
     }
 
     /// Whether replicas are being started from the state that storaged has reported.
@@ -153,15 +163,17 @@ impl Host {
     /// # Panics
     /// Panics if a replica cannot start or fails repeatedly, so that the process exits.
     pub fn turn(&mut self) -> Result<bool, RingError> {
-        self.node.io.status_page.heartbeat();
-        let mut idle = self.node.io.link.progress()?;
-        idle &= self.receive_from_storage()?;
+        if self.watchdog.are_running(&self.node.io.shards[1..]) {
+            self.node.io.status_page.heartbeat();
+        }
+        let mut idle = self.first_shard.receive()?;
         idle &= self.receive_from_gateway()?;
         idle &= self.receive_from_peers()?;
         self.handle_events();
         self.run_periodic_work();
         idle &= self.rings.flush()?;
         idle &= self.rings.arm()?;
+        idle &= self.first_shard.arm()?;
         Ok(idle)
     }
 
@@ -170,43 +182,37 @@ impl Host {
         ChainHandler { io, cluster, tamperlock, engine: self.mode.engine() }
     }
 
-    /// Handles a batch of messages from storaged. Returns `true` if the ring is drained.
-    fn receive_from_storage(&mut self) -> Result<bool, RingError> {
-        for _ in 0..BATCH {
-            let Some(message) = self.rings.next_from_storage()? else {
-                return Ok(true);
-            };
-            let Node { io, stored, tamperlock, schedule, .. } = &mut self.node;
-            match (io.link.receive(message), &mut self.mode) {
-                (Some(FromStorage::Recovered { attachment, number, generation, replicas, dropped, records }), mode)
-                    if attachment == io.link.attachment() =>
-                {
-                    let (after_ms, is_first) = (io.now(), !stored.is_known());
-                    tracing::info!(after_ms, groups = replicas.len(), "received the stored state from storaged");
-                    let stopped = stored.reported(number, generation, replicas, dropped);
-                    if is_first {
-                        self.start_bootstrap(&records);
-                    } else if let Mode::Raft(raft) = mode {
+    fn storage_message(&mut self, shard: u16, message: FromStorage) {
+        let Node { io, stored, tamperlock, schedule, .. } = &mut self.node;
+        match (message, &mut self.mode) {
+            (FromStorage::Recovered { attachment, number, generation, replicas, dropped, records }, mode)
+                if attachment == io.shard(shard).link.attachment() =>
+            {
+                let after_ms = io.now();
+                tracing::info!(shard, after_ms, groups = replicas.len(), "received the stored state from storaged");
+                match (stored.reported(shard, Report { number, generation, replicas, dropped, records }), mode) {
+                    (Reported::Start(records), _) => self.start_bootstrap(&records),
+                    (Reported::Restart(stopped), Mode::Raft(raft)) => {
                         stopped.into_iter().for_each(|group| raft.placement(&mut self.node).start_replica(group, None));
                     }
+                    (Reported::Restart(_), Mode::Bft(_)) => {}
                 }
-                (Some(FromStorage::Up { .. }), mode) => {
-                    stored.storage_restarted(io);
-                    mode.engine().apply_again();
-                    tamperlock.poll_now();
-                    if let Mode::Raft(raft) = mode {
-                        raft.partitions_changed();
-                    }
-                }
-                (Some(FromStorage::PartitionsChanged), Mode::Raft(raft)) => raft.partitions_changed(),
-                (Some(FromStorage::ChainsChanged(groups)), _) => {
-                    groups.into_iter().for_each(|group| tamperlock.poll_chain_now(group));
-                    schedule.maintenance.expire();
-                }
-                _ => {}
             }
+            (FromStorage::Up { .. }, mode) => {
+                stored.storage_restarted(io, shard);
+                mode.engine().apply_again(|group| stored.shard_of(group) == shard);
+                tamperlock.poll_now();
+                if let Mode::Raft(raft) = mode {
+                    raft.partitions_changed();
+                }
+            }
+            (FromStorage::PartitionsChanged, Mode::Raft(raft)) => raft.partitions_changed(),
+            (FromStorage::ChainsChanged(groups), _) => {
+                groups.into_iter().for_each(|group| tamperlock.poll_chain_now(group));
+                schedule.maintenance.expire();
+            }
+            _ => {}
         }
-        Ok(false)
     }
 
     fn start_bootstrap(&mut self, records: &[NodeRecord]) {
@@ -225,6 +231,7 @@ impl Host {
     fn handle_events(&mut self) {
         while let Some(event) = self.events.next() {
             match (event, &mut self.mode) {
+                (Event::Storage(shard, message), _) => self.storage_message(shard, *message),
                 (Event::RecordSaved(name), _) => self.record_saved(&name),
                 (Event::Chain(group, event), _) => self.chain_event(group, event),
                 (Event::Raft(event), Mode::Raft(raft)) => raft.handle_event(&mut self.node, event),

@@ -15,17 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Creates the host for a node with the given name.
 fn host(node: &NodeInProcess, name: &str) -> Host {
-    let mut inheritance = node.attach(Role::Consensus);
-    let channels = Channels::take(&mut inheritance);
-    Host::new(
-        Config::default(),
-        name.into(),
-        inheritance.status_page(),
-        inheritance.peer_status_page(Role::Storage),
-        channels,
-        inheritance.sender(Role::Storage, Channel::Log(0)),
-        Arc::default(),
-    )
+    Host::new(Config::default(), name.into(), &mut node.attach(Role::Consensus), Vec::new(), Arc::default()).0
 }
 
 /// Returns the parts of node1 of a formed three-node cluster.

@@ -199,6 +199,7 @@ impl RaftMode {
             RaftEvent::ReplicaStopped(group) => node.stored.request_for_restart(io, group),
             RaftEvent::ReplicaDropped(group) => {
                 self.groups.forget(group);
+                node.stored.forget_shard(group);
                 self.partitions.read_now();
                 io.replies.send(&FromConsensus::ChainsRetained(self.groups.ids()));
             }

@@ -149,6 +149,7 @@ impl PlacementHandler<'_> {
 
     fn register_and_start_replica(&mut self, group: GroupId, replica: ReplicaId, parent: Option<GroupId>) {
         self.groups.register(group, replica);
+        self.stored.assign_shard(group, self.cluster.bootstrap().map_or(0, Bootstrap::saved_level));
         self.tamperlock.add_chain(group);
         self.start_replica(group, parent);
     }
@@ -156,13 +157,14 @@ impl PlacementHandler<'_> {
     /// Starts a registered replica from the state that storaged last reported.
     pub(crate) fn start_replica(&self, group: GroupId, parent: Option<GroupId>) {
         let (Some(bootstrap), Some(generation), Some(replica)) =
-            (self.cluster.bootstrap(), self.stored.generation(), self.groups.registered(group))
+            (self.cluster.bootstrap(), self.stored.generation(group), self.groups.registered(group))
         else {
             return;
         };
         let (Some(formed), Some(me)) = (bootstrap.formed(), bootstrap.my_id()) else {
             return;
         };
+        let shard = self.io.shard(self.stored.shard_of(group));
         let start = Start {
             group,
             // The state machine holds the effective range.
@@ -182,7 +184,7 @@ impl PlacementHandler<'_> {
             is_state_trusted: self.io.storage_status_page.get(Gauge::IoErrors) == 0
                 && !self.groups.had_storage_error(group),
             config: self.io.config.clone(),
-            link: self.io.link.clone(),
+            link: shard.link.clone(),
             rpc: self.io.rpc.clone(),
         };
         let leads_parent =
@@ -192,7 +194,7 @@ impl PlacementHandler<'_> {
             false => (Some(self.io.rules()), leads_parent),
         };
         let (replies, clock, pacer) = (self.io.replies.clone(), self.io.clock.clone(), self.groups.pacer().clone());
-        self.io.events.spawn(async move {
+        self.io.events.spawn_on(&shard.thread, async move {
             match start_replica(start).await {
                 Ok(started) => {
                     let replica = Replica::new(started, replies, clock, pacer, me, rules);
@@ -219,11 +221,12 @@ impl PlacementHandler<'_> {
             return;
         }
         tracing::info!(%group, %replica, "dropping the local replica of a partition that has moved");
-        let (running, link) = (self.groups.remove(group), self.io.link.clone());
+        let shard = self.io.shard(self.stored.shard_of(group));
+        let (running, link) = (self.groups.remove(group), shard.link.clone());
         self.groups.start_dropping(group, replica);
         self.stored.record_dropped(replica);
         self.tamperlock.remove_chain(group);
-        self.io.events.spawn(async move {
+        self.io.events.spawn_on(&shard.thread, async move {
             if let Some(running) = running {
                 running.shut_down().await;
             }

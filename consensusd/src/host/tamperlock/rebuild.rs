@@ -177,8 +177,8 @@ impl ChainHandler<'_> {
             }
         };
         let finish = StorageRequest::FinishRebuild { group, install: fetch.install, meta, from: fetch.from };
-        let link = self.io.link.clone();
-        self.io.events.spawn(async move {
+        let link = replica.link().clone();
+        self.io.events.spawn_on(&replica.thread().clone(), async move {
             replica.shut_down().await;
             let finished = match link.request(finish).await {
                 StorageResponse::Failed { message } => Err(message),

@@ -71,7 +71,7 @@ impl ChainHandler<'_> {
         };
         chain.is_proposing_seal = true;
         let id = group.id;
-        self.io.events.spawn(async move {
+        self.io.events.spawn_on(&proposals.thread().clone(), async move {
             let sealed = proposals.seal().await;
             if let Err(reason) = &sealed {
                 tracing::debug!(group = %id, %reason, "failed to commit a seal");

@@ -22,7 +22,7 @@ use crate::raft::{Proposed, Raft};
 use crate::rpc::PeerRpc;
 use crate::rpc::command_limit::{EffectiveLimit, LimitSource};
 use crate::rpc::round_trips::Distance;
-use crate::rt;
+use crate::rt::{self, Thread};
 use crate::storage::log_link::LogLink;
 use bytes::Bytes;
 use futures::future::{Either, select};
@@ -173,6 +173,11 @@ impl Proposals {
         self.0.stamper.set_tickets(tickets);
     }
 
+    /// Returns the thread on which the methods that propose must run.
+    pub fn thread(&self) -> &Thread {
+        self.0.raft.thread()
+    }
+
     pub(super) fn floor(&self) -> &Floor {
         &self.0.stamper.floor
     }
@@ -207,7 +212,7 @@ impl Proposals {
         }
         if start {
             let me = self.clone();
-            rt::spawn(async move { me.run().await });
+            self.thread().spawn(async move { me.run().await });
         }
     }
 

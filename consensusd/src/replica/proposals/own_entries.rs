@@ -86,7 +86,7 @@ impl Proposals {
         let before = self.0.first_entry.rules.lock().replace(rules.clone());
         if before.is_some_and(|before| before != rules) {
             let me = self.0.clone();
-            rt::spawn(async move { *me.first_entry_term.lock().await = 0 });
+            self.thread().spawn(async move { *me.first_entry_term.lock().await = 0 });
         }
     }
 

@@ -132,7 +132,7 @@ impl Coordinator {
             }
             self.levels.insert(group, (term, level));
             let proposals = replica.proposals().clone();
-            io.events.spawn(async move {
+            io.events.spawn_on(replica.thread(), async move {
                 let is_raised = proposals.raise(level).await;
                 if let Err(reason) = &is_raised {
                     tracing::debug!(%group, %reason, "failed to raise the format level");
@@ -253,7 +253,8 @@ impl Coordinator {
                 if !finishes_joint {
                     confirm_metadata(&meta, read_at).await?;
                 }
-                replica.raft().change_members(&before, after).await
+                let raft = replica.raft().clone();
+                replica.thread().run(async move { raft.change_members(&before, after).await }).await
             };
             let changed = rt::timeout(STEP_TIMEOUT, change).await;
             let changed = changed.unwrap_or_else(|_| Err("timed out".into()));

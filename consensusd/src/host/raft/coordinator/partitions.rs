@@ -272,7 +272,7 @@ fn send_step_to_leader(
         let request = async {
             confirm_metadata(&meta, read_at).await?;
             match own {
-                Some(own) => own.change_members(since, to).await,
+                Some(own) => own.thread().clone().run(async move { own.change_members(since, to).await }).await,
                 None => match rpc.call(PeerChannel::Peer, &addr, route, Request::Members { since, to }).await {
                     Ok(Response::Accepted) => Ok(()),
                     other => Err(format!("{other:?}")),

@@ -62,7 +62,7 @@ fn best_common_candidate<'a>(groups: impl Iterator<Item = &'a Candidates> + Clon
 
 pub(super) fn start_transfer(replica: &Replica, to: ReplicaId) {
     let replica = replica.clone();
-    rt::spawn(async move {
+    replica.thread().clone().spawn(async move {
         replica.proposals().write_tick().await;
         let term = replica.status().term;
         if let Err(error) = replica.raft().transfer_to(to).await {

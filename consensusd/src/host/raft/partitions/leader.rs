@@ -253,7 +253,7 @@ impl LeaderHandler<'_> {
 
     fn propose_for(&self, replica: &Replica, needs_ticket: bool, command: Command) {
         let (group, proposals) = (replica.group(), replica.proposals().clone());
-        self.io.events.spawn(async move {
+        self.io.events.spawn_on(replica.thread(), async move {
             let started = rt::now();
             let result = match needs_ticket {
                 true => proposals.execute_with_ticket(&command).await,

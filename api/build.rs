@@ -101,7 +101,7 @@ fn compile_etcd() -> Result<(), Box<dyn Error>> {
     let mut descriptors = parse("etcd", &["kv", "watch", "lease", "cluster", "auth", "lock", "election"])?;
     // A new method would break programs that implement the server trait of release 0.3.0.
     for service in descriptors.file.iter_mut().flat_map(|file| &mut file.service) {
-        service.method.retain(|method| method.name() != "RangeStream");
+        service.method.retain(|method| !["RangeStream", "Snapshot", "Hash", "HashKV"].contains(&method.name()));
     }
     let with_secrets = [".etcdserverpb.AuthenticateRequest", ".etcdserverpb.AuthenticateResponse"];
     tonic_prost_build::configure().bytes(".").skip_debug(with_secrets).compile_fds(descriptors)?;

@@ -4,6 +4,7 @@
 //! (idempotency keys), the state machine (sessions) or consensusd.
 
 pub mod auth;
+pub mod bolt;
 pub mod console;
 pub mod daemons;
 mod diagnostics;

@@ -133,6 +133,12 @@ fn observe(service: Arc<EtcdService>, caller: Caller, messages: Messages<Bytes>)
     request.map_ok(move |request| service.observe(caller.clone(), request)).try_flatten().map_ok(whole).boxed()
 }
 
+/// The request has no fields, so in JSON it may also be an empty body.
+fn snapshot(service: Arc<EtcdService>, caller: Caller, mut messages: Messages<Bytes>) -> Messages<(Reply, Part)> {
+    let responses = async move { messages.try_next().await.map(|_| service.snapshot(caller)) };
+    futures::stream::once(responses).try_flatten().map_ok(whole).boxed()
+}
+
 const fn call(method: &'static str, routes: &'static [&str], operation: Operation, handler: Handler) -> Call {
     Call { method, routes, operation, handler }
 }
@@ -194,6 +200,9 @@ static CALLS: &[Call] = &[
         op::ETCD_STATUS,
         Unary(unary!(defragment)),
     ),
+    call("/etcdserverpb.Maintenance/Snapshot", &["maintenance/snapshot"], op::ETCD_SNAPSHOT, Stream(snapshot)),
+    call("/etcdserverpb.Maintenance/Hash", &["maintenance/hash"], op::ETCD_HASH, Unary(unary!(hash))),
+    call("/etcdserverpb.Maintenance/HashKV", &["maintenance/hashkv"], op::ETCD_HASH, Unary(unary!(hash_kv))),
 ];
 
 #[cfg(test)]

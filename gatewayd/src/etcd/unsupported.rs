@@ -6,14 +6,12 @@ use crate::service::etcd::EtcdError;
 use tonic::Code;
 
 /// The start of a gRPC method, the start of its JSON route, and its replacement. The first match applies.
-const REPLACEMENTS: [(&str, &str, &str); 12] = [
+const REPLACEMENTS: [(&str, &str, &str); 10] = [
     ("Cluster/MemberAdd", "cluster/member/add", "use maree-db-cli cluster add-node"),
     ("Cluster/MemberRemove", "cluster/member/remove", "use maree-db-cli cluster remove-node"),
     ("Cluster/MemberPromote", "cluster/member/promote", "maree-db-cli cluster add-node also promotes the member"),
     ("Cluster/MemberUpdate", "cluster/member/update", "see docs/members.md to change a member's address"),
     ("Maintenance/MoveLeader", "maintenance/transfer-leadership", "use maree-db-cli cluster transfer-leadership"),
-    ("Maintenance/Snapshot", "maintenance/snapshot", "use maree-db-cli backup"),
-    ("Maintenance/Hash", "maintenance/hash", "use maree-db-cli tamperlock status"),
     ("Maintenance/Downgrade", "maintenance/downgrade", "see docs/members.md for upgrades and rollbacks"),
     ("Auth/User", "auth/user/", "use maree-db-cli user"),
     ("Auth/Role", "auth/role/", "use maree-db-cli role"),

@@ -3,6 +3,7 @@
 use super::errors::local_query_error;
 use super::trace::Trace;
 use super::{AttemptError, Leader, RETRY_DELAY, Router, unexpected_response};
+use crate::auth::ReadConsistency;
 use crate::telemetry::metrics::Hop;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
@@ -75,6 +76,19 @@ impl Router {
         trace.set_route(ETCD_GROUP, None);
         let timed_out = ApiError::new(ErrorCode::OutcomeUnknown, "no replica responded in time");
         self.retry(|| self.try_etcd_page(&trace, query, from, deadline), timed_out, deadline).await
+    }
+
+    /// Reads a page from this node's replica, however slow it is. Only a node without a replica asks the leader.
+    pub(crate) async fn scan_own_etcd(&self, query: &ScanQuery, deadline: Instant) -> Result<ScanPage, ApiError> {
+        let kind = match self.view().is_some_and(|view| view.level >= SCALE_LEVEL) {
+            true => LocalQueryKind::EtcdScan(query.clone()),
+            false => LocalQueryKind::EtcdPage(to_level_4(query)),
+        };
+        match self.query_etcd(kind, ReadConsistency::Local, deadline).await? {
+            LocalQueryResponse::EtcdScan(page) => Ok(page),
+            LocalQueryResponse::EtcdPage(page) => Ok(from_level_4(query, page)),
+            _ => Err(unexpected_response()),
+        }
     }
 
     async fn try_etcd_page(

@@ -299,6 +299,7 @@ faults! {
     SinglePartitionAdvanced,
     SlotHidesOwnRecord,
     SnapshotMoves,
+    SnapshotReadsLatest,
     SnapshotUnconfirmed,
     SocketFollowsPolicy,
     SourceUnsealed,

@@ -7,6 +7,7 @@ mod differential;
 mod large;
 mod operations;
 mod protocol;
+mod snapshots;
 mod users;
 mod watch;
 

@@ -207,7 +207,7 @@ async fn rejects_in_etcds_terms(node: &Node) {
         (PUT, framed(0, &put("cut", 9))[..10].to_vec(), Code::InvalidArgument, "ends inside a message"),
         (PUT, framed(0, &put("twice", 9)).repeat(2), Code::InvalidArgument, "exactly one message"),
         ("/etcdserverpb.KV/Txn", framed(0, &flood.encode_to_vec()), Code::InvalidArgument, "too many operations"),
-        ("/etcdserverpb.Maintenance/Snapshot", framed(0, b""), Code::Unimplemented, "maree-db-cli backup"),
+        ("/etcdserverpb.Maintenance/Downgrade", framed(0, b""), Code::Unimplemented, "docs/members.md"),
         ("/mareedb.v1.Kv/Put", framed(0, b""), Code::Unimplemented, "docs/etcd.md"),
     ] {
         let status = raw.call(path, body).await;

@@ -6,8 +6,16 @@ use mareedb_testbed::etcd;
 use mareedb_testbed::process::spawn_child;
 use std::fs::{self, File};
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::process::Child;
 use tempfile::TempDir;
+
+/// Runs etcdctl or etcdutl. Returns its output, or its error messages if it fails.
+pub fn run_tool<'a>(name: &str, arguments: impl IntoIterator<Item = &'a str>) -> Result<String, String> {
+    let output = etcd::command(etcd::executable(name)?).args(arguments).output().expect("the tool should run");
+    let text = |bytes| String::from_utf8(bytes).expect("the tool should print text");
+    if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+}
 
 /// An etcd cluster of one member, which is killed when this is dropped.
 pub struct RealEtcd {
@@ -22,13 +30,36 @@ impl RealEtcd {
     /// Starts an empty etcd and waits until it serves. Reports the test as skipped if etcd is not available.
     pub async fn start() -> Option<RealEtcd> {
         let program = etcd::executable("etcd").inspect_err(|reason| eprintln!("SKIPPED: {reason}")).ok()?;
+        Some(RealEtcd::start_from(program, None).await)
+    }
+
+    /// Returns whether etcd and its tools are available, and reports the test as skipped if not.
+    pub fn is_available() -> bool {
+        let found = etcd::executable("etcdutl");
+        let found = found.and_then(|path| path.exists().then_some(()).ok_or("etcdutl is not beside etcd".into()));
+        found.inspect_err(|reason| eprintln!("SKIPPED: {reason}")).is_ok()
+    }
+
+    /// Restores a snapshot file, and waits until etcd serves it.
+    pub async fn restore(snapshot: &Path) -> RealEtcd {
+        RealEtcd::start_from(etcd::executable("etcd").unwrap(), Some(snapshot)).await
+    }
+
+    async fn start_from(program: PathBuf, snapshot: Option<&Path>) -> RealEtcd {
         let (addresses, dir) = (Addresses::claim(1), tempfile::tempdir().unwrap());
         let addr = SocketAddr::from((addresses.hosts[0], ETCD_PORT));
         let (url, peer) = (format!("http://{addr}"), format!("http://{}:{GRPC_PORT}", addr.ip()));
+        let cluster = format!("default={peer}");
+        let identity = ["--initial-advertise-peer-urls", &peer, "--initial-cluster", &cluster];
+        if let Some(snapshot) = snapshot {
+            let data = dir.path().join("default.etcd");
+            let restore = ["snapshot", "restore", snapshot.to_str().unwrap(), "--data-dir", data.to_str().unwrap()];
+            run_tool("etcdutl", restore.into_iter().chain(identity)).unwrap();
+        }
         let mut command = etcd::command(program);
         command
             .args(["--listen-client-urls", &url, "--advertise-client-urls", &url, "--listen-peer-urls", &peer])
-            .args(["--initial-advertise-peer-urls", &peer, "--initial-cluster", &format!("default={peer}")])
+            .args(identity)
             .args(["--unsafe-no-fsync", "--log-level", "error"])
             .current_dir(&dir)
             .stderr(File::create(dir.path().join("log")).unwrap());
@@ -37,7 +68,7 @@ impl RealEtcd {
         if let Err(reason) = etcd::await_healthy(addr, TIMEOUT).await {
             panic!("{reason}\n{}", real.log());
         }
-        Some(real)
+        real
     }
 
     /// Returns the URL for clients.

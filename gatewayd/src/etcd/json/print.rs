@@ -69,6 +69,7 @@ fn print_value(field: Field, value: FieldValue<'_>, out: &mut Vec<u8>, gaps: &mu
                 None => write!(out, "{number}"),
             }
         }
+        (FieldValue::Varint(number), Type::Uint32) => write!(out, "{number}"),
         (FieldValue::Varint(number), Type::Uint64) => write!(out, "\"{number}\""),
         (FieldValue::Varint(number), _) => write!(out, "\"{}\"", number.cast_signed()),
     }

@@ -7,12 +7,15 @@ mod convert;
 mod delete_space;
 mod error;
 mod freshness;
+mod hash;
 mod kv;
 mod leader;
 mod lease;
 mod lease_lists;
 mod outcome;
 mod read;
+mod replica_keys;
+mod snapshot_file;
 mod steps;
 #[cfg(test)]
 mod tests;
@@ -46,6 +49,8 @@ pub(crate) struct EtcdService {
     renewals: Arc<Renewals<lease::EtcdRenewal>>,
     /// Bounds the memory of the renewals that streams read ahead.
     renewal_slots: Arc<Semaphore>,
+    /// Held while a snapshot has a pin. storaged keeps only a few, so concurrent snapshots would displace backups.
+    snapshot_pin: Arc<tokio::sync::Mutex<()>>,
     /// The highest term in any header. Patroni leaves a node whose term falls, and the view has none while consensusd
     /// restarts.
     term: AtomicU64,
@@ -65,6 +70,7 @@ impl EtcdService {
             watches: watch::Watches::new(&router, watches),
             renewals: Renewals::new(router.clone()),
             renewal_slots: Arc::new(Semaphore::new(lease::SHARED_RENEWALS_MAX)),
+            snapshot_pin: Arc::default(),
             term: AtomicU64::new(1),
             reported: freshness::Reported::new(),
             leaderless_since: None.into(),

@@ -10,6 +10,7 @@ pub mod command;
 pub mod config;
 pub mod connection;
 pub mod etcd;
+pub mod etcd_file;
 pub mod grpc;
 pub mod import;
 pub mod licence;
@@ -46,8 +47,8 @@ macro_rules! targets {
     };
 }
 targets! {
-    backup bft command config connection etcd grpc import licence log_segments log_unit peer_frame peer_stream
-    records rest ring security snapshot trust unary wire
+    backup bft command config connection etcd etcd_file grpc import licence log_segments log_unit peer_frame
+    peer_stream records rest ring security snapshot trust unary wire
 }
 
 /// Initialises a target. If `MAREE_SEEDS=DIR` is set, writes the target's seeds to that directory and exits.

@@ -28,3 +28,17 @@ fn no_input_of_the_corpora_makes_a_target_panic() {
         }
     }
 }
+
+#[test]
+fn random_snapshot_files_are_read_back_and_their_damage_is_found() {
+    for seed in 0..300 {
+        eprintln!("seed {seed}");
+        let mut random = mareedb_history::Random::new(seed);
+        let mut byte = |limit| u8::try_from(random.below(limit)).unwrap();
+        let (shape, changes) = (byte(256), byte(200));
+        let history = Vec::from_iter((0..changes).map(|_| (byte(40), (byte(4) > 0).then(|| byte(256)))));
+        // The structure of a file is at the start of its pages of 512 bytes.
+        let flips = (0..=byte(4)).map(|_| (512 * u32::from(byte(256)) + u32::from(byte(80)), 1_u8 << byte(8)));
+        targets::etcd_file::check(shape, &history, &Vec::from_iter(flips));
+    }
+}

@@ -29,6 +29,7 @@ mod password;
 mod process;
 mod program;
 mod progress;
+mod replace;
 mod scan;
 mod sign;
 mod streams;
@@ -116,12 +117,15 @@ enum Command {
     Lock(lock::Lock),
     /// Write a point-in-time backup of all data to a file.
     Backup(backup::Backup),
-    /// Restore a backup into a new cluster.
+    /// Restore a backup into a new cluster, or in place of a cluster's data.
     Restore(backup::Restore),
     /// Export keys as JSON lines or CSV.
     Export(transfer::Export),
     /// Import keys from JSON lines, CSV or etcd.
     Import(transfer::Import),
+    /// Hold the fence of import --fence, which starts this command.
+    #[command(hide = true)]
+    EtcdFence(transfer::FenceKeeper),
     /// Show the cluster status, and manage members and leadership.
     #[command(subcommand)]
     Cluster(cluster::Command),
@@ -328,7 +332,8 @@ async fn run(cli: Cli) -> Result<Exit, Failure> {
         Command::Backup(backup) => backup.run(connect_bulk, format).await,
         Command::Restore(restore) => restore.run(connect_bulk()?, format).await,
         Command::Export(export) => export.run(connect_bulk()?).await,
-        Command::Import(import) => import.run(connect_bulk()?, format).await,
+        Command::Import(import) => Box::pin(import.run(connect_bulk()?, format)).await,
+        Command::EtcdFence(keeper) => keeper.run().await,
         Command::Cluster(command) => {
             let (connection, socket) = connect_with_socket()?;
             command.run(connection, socket, format).await

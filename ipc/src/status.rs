@@ -142,6 +142,8 @@ pub struct EtcdUsage {
     pub history_ms: u64,
     /// Number of leases.
     pub leases: u64,
+    /// Whether a restore or an import is unfinished.
+    pub is_restoring: bool,
 }
 
 /// The acknowledged end of a shard's log. A later run that recovers less than this has lost data.

@@ -4,8 +4,10 @@ use super::{KeyOption, file_failure, progress, summary_json, summary_text};
 use crate::connect::with_members;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
+use crate::replace::ReplaceOptions;
 use crate::streams::Input;
 use clap::Args;
+use mareedb_api::v1::restore_request::Target;
 use mareedb_api::{ErrorCode, v1};
 use mareedb_client::backup::{self, BackupError, Users};
 use mareedb_client::{Client, Connection};
@@ -19,7 +21,7 @@ pub struct Restore {
     file: Option<PathBuf>,
     /// Abandon the restore in progress. The cluster resumes serving with partial data, which a new restore can replace.
     /// Partially restored or imported etcd data is discarded.
-    #[arg(long, conflicts_with = "file")]
+    #[arg(long, conflicts_with_all = ["file", "replace"])]
     abandon: bool,
     /// Skip the users in the backup. If the cluster has no users of its own, anyone can then access the restored keys.
     #[arg(long, conflicts_with = "abandon")]
@@ -30,6 +32,8 @@ pub struct Restore {
     /// Accept a partial backup. The partitions that it lacks stay empty.
     #[arg(long, conflicts_with = "abandon")]
     partial: bool,
+    #[command(flatten)]
+    replace: ReplaceOptions,
     #[command(flatten)]
     key: KeyOption,
 }
@@ -97,10 +101,18 @@ impl Restore {
         if self.single_partition {
             inspected.merge_partitions();
         }
+        options.replace = self.replace.replace;
+        if options.replace {
+            inspected.replace_contents();
+        }
         let client = with_members(connection).await?;
+        let has_etcd = inspected.required_etcd_quota().is_some();
+        let targets: &[Target] = if has_etcd { &[Target::Native, Target::Etcd] } else { &[Target::Native] };
+        self.replace.announce(&client, targets).await?;
         let users = if self.without_users { Users::LeaveOut } else { Users::Restore };
         let keeps_own_users =
             client.check_restore(&inspected, users).await.map_err(|error| check_failure(error, &inspected))?;
+        self.replace.confirm()?;
         let summary =
             match client.restore_with(&input.path(), secret.as_deref(), users, options, progress("restoring")).await {
                 Ok(summary) => summary,
@@ -110,14 +122,18 @@ impl Restore {
                         error.code(),
                         Some(ErrorCode::PreconditionFailed | ErrorCode::Unauthenticated | ErrorCode::PermissionDenied)
                     ) {
-                        output::to_stderr(
-                            "note: the restore is incomplete. Run the same command to resume it. maree-db-cli cluster \
-                         status may show the cause.\n",
-                        );
+                        let verb = if options.replace { "repeat" } else { "resume" };
+                        output::to_stderr(&format!(
+                            "note: the restore is incomplete. Run the same command to {verb} it. maree-db-cli cluster \
+                             status may show the cause.\n"
+                        ));
                     }
                     return Err(error.into());
                 }
             };
+        if has_etcd {
+            crate::transfer::warn_if_disabled(client.connection()).await;
+        }
         let policy = <v1::Policy as prost::Message>::decode(summary.moment.policy.clone()).unwrap_or_default();
         let users_skipped = keeps_own_users || (self.without_users && !policy.users.is_empty());
         if users_skipped {

@@ -7,6 +7,7 @@ use crate::kv::bytes_of;
 use crate::output::{self, Format, readable};
 use crate::process::until_signal;
 use crate::progress::Progress;
+use crate::replace::ReplaceOptions;
 use crate::streams::{Input, temporary_file};
 use bytes::Bytes;
 use clap::Args;
@@ -44,15 +45,20 @@ pub struct Import {
     etcd: Option<String>,
     #[command(flatten)]
     access: etcd::Access,
-    /// The key space to import into. The etcd key space must be unused, and keeps the source's revisions and leases.
-    #[arg(long, value_enum, default_value = "native")]
-    space: Space,
+    /// The key space to import into; native by default. The etcd key space must be unused or replaced, and keeps the
+    /// source's revisions and leases.
+    #[arg(long, value_enum)]
+    space: Option<Space>,
     /// Import only the etcd keys with this prefix.
     #[arg(long, requires = "etcd", conflicts_with = "file")]
     prefix: Option<OsString>,
     /// Validate the entire input without writing anything.
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    replace: ReplaceOptions,
+    #[command(flatten)]
+    follow: etcd::FollowOptions,
 }
 
 /// Rejects entries that are invalid regardless of the cluster's settings.
@@ -252,10 +258,19 @@ impl BatchWriter<'_> {
 }
 
 impl Import {
-    async fn input(&self) -> Result<Input, Failure> {
+    async fn input(&self, connection: &Connection) -> Result<Input, Failure> {
         if let Some(url) = &self.etcd {
             let mut file = temporary_file()?;
             let source = etcd::Source::connect(url, &self.access).await?;
+            if self.space.is_none() {
+                output::to_stderr(
+                    "warning: the keys become native keys, which etcd clients do not see. To move an etcd for its \
+                     clients, add --space etcd.\n",
+                );
+            }
+            if source.is_protected() {
+                etcd::warn_if_open(connection).await;
+            }
             etcd::copy(&source, &self.prefix.as_ref().map(bytes_of).unwrap_or_default(), &mut file).await?;
             return Ok(Input { file, name: url.into() });
         }
@@ -291,19 +306,32 @@ impl Import {
 
     /// Returns whether the node treats this import as a restore, which needs a privilege instead of access to keys.
     pub fn is_restore(&self) -> bool {
-        self.space == Space::Etcd
+        self.space == Some(Space::Etcd)
+    }
+
+    fn load_options(&self) -> etcd::load::Options {
+        etcd::load::Options { is_dry_run: self.dry_run, replace: self.replace }
     }
 
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
         if self.is_restore() {
-            let Some(url) = self.etcd.filter(|_| self.prefix.is_none()) else {
+            let Some(url) = self.etcd.as_ref().filter(|_| self.prefix.is_none()) else {
                 let reason = "--space etcd imports a whole etcd: specify --etcd URL, without a file or --prefix";
                 return Err(Failure::Usage(reason.into()));
             };
-            let source = etcd::Source::connect(&url, &self.access).await?;
-            return etcd::migrate(&source, connection, self.dry_run, format).await;
+            let source = etcd::Source::connect(url, &self.access).await?;
+            // Fail before the confirmation if etcd cannot be read.
+            source.header().await.map_err(|status| source.explain(&status))?;
+            let load = etcd::load::Load::prepare(connection, self.load_options(), format).await?;
+            return match self.follow.follow {
+                true => Box::pin(etcd::follow(&source, &self.access, &load, &self.follow)).await,
+                false => Box::pin(etcd::migrate(&source, &load)).await,
+            };
         }
-        let Input { file: input, name } = self.input().await?;
+        if self.replace.replace || self.follow.follow {
+            return Err(Failure::Usage("--replace and --follow need --space etcd; nothing was imported".into()));
+        }
+        let Input { file: input, name } = self.input(&connection).await?;
         let location = |line| match self.etcd {
             Some(_) => format!("key number {line} of {}", name.display()),
             None => format!("{}:{line}", name.display()),

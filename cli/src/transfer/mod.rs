@@ -5,6 +5,7 @@ mod export;
 mod file;
 mod import;
 
+pub use etcd::{FenceKeeper, warn_if_disabled};
 pub use export::Export;
 pub use file::json::write as json_line;
 pub use import::Import;

@@ -38,7 +38,8 @@ pub fn next(
     })
 }
 
-fn create(
+/// Returns the metadata with the new group. `urls` is empty if a restore needs the group before any member serves it.
+pub fn create(
     metadata: &Metadata,
     record: PartitionRecord,
     limits: EtcdLimits,

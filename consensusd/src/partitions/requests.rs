@@ -8,7 +8,7 @@ use crate::members::{Metadata, Observations, PartitionRecord, Role};
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::members::{MembersError, MembersErrorKind};
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, PARTITIONS_MAX, PartitionAction, SplitRejection};
-use mareedb_ipc::wire::{GroupId, NodeId};
+use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId};
 
 /// The result of evaluating a request.
 #[derive(Debug, PartialEq, Eq)]
@@ -55,6 +55,12 @@ pub fn evaluate(
             return Ok(Decision::Wait(format!("{group} to finish its split")));
         }
         PartitionAction::Place { group, nodes, pin } => place(&mut next, *group, nodes, *pin)?,
+        // `etcd::create` writes the record.
+        PartitionAction::CreateEtcd => {
+            if metadata.partitions.get(&ETCD_GROUP).is_none_or(|record| record.is_pending) {
+                return Ok(Decision::Wait("the etcd group to be created".into()));
+            }
+        }
         PartitionAction::Unpin { group } => {
             let record = record(&mut next, *group)?;
             (record.is_leader_pinned, record.are_replicas_pinned) = (false, false);

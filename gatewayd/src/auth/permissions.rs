@@ -202,6 +202,7 @@ fn keys_of(op: &Op) -> [Option<(Keys<'_>, bool)>; 2] {
         | Op::AdoptLease { .. }
         | Op::ExpireLeases { .. }
         | Op::SharedLease(_)
+        | Op::Replace(_)
         | Op::AbandonRestore => return [None, None],
         // `Requirement::etcd_uses` lists these keys.
         Op::Etcd(_) => return [None, None],
@@ -449,7 +450,9 @@ impl Grant {
             EtcdRequest::ExpireWithin { .. } | EtcdRequest::ExpireWithinShare { .. } => {
                 Some("expire etcd leases".into())
             }
-            EtcdRequest::Restore { .. } => self.missing_permission(Requirement::Privilege(Power::Backup)),
+            EtcdRequest::Restore { .. } | EtcdRequest::UpdateImport { .. } | EtcdRequest::FinishRestore { .. } => {
+                self.missing_permission(Requirement::Privilege(Power::Backup))
+            }
         }
     }
 
@@ -488,6 +491,7 @@ impl Grant {
         match first {
             Some(Op::Etcd(request)) => self.missing_etcd_permission(request),
             Some(Op::Restore(_) | Op::AbandonRestore) => privilege(Power::Backup),
+            Some(Op::Replace(_)) => Some("replace a key space with a transaction".into()),
             Some(Op::Grant { .. } | Op::Revoke { .. }) if !self.can_write_any() => {
                 Some("grant or revoke leases, which requires write access to at least one key".into())
             }

@@ -15,7 +15,7 @@ mod stream;
 use crate::daemons::StatusPages;
 use crate::diagnostics::{self, Diagnosis, DiagnosticInput, NodeReport, disk_full};
 use crate::discovery::Discovery;
-use crate::router::{Router, WriteKind};
+use crate::router::{PartitionRef, Router, WriteKind};
 use crate::service::{Services, tamperlock};
 use crate::stats::NodeStats;
 use crate::status::{self, elections};
@@ -192,12 +192,20 @@ impl Console {
     }
 
     /// Builds the response to `GET /v1/cluster`. Never fails.
-    pub fn status(&self) -> v1::ClusterStatusResponse {
+    pub async fn status(&self) -> v1::ClusterStatusResponse {
+        let backups = &self.services.backups;
+        let mut reports = self.reports.lock().clone();
+        let is_restoring =
+            backups.is_restoring() && !backups.has_finished_restoring(&self.router.partition_of(b"")).await;
+        let is_importing = |report: &NodeReport| report.stats.etcd.is_some_and(|usage| usage.restoring);
+        if reports.values().any(is_importing) && backups.has_finished_restoring(&PartitionRef::etcd()).await {
+            let outdated = Arc::make_mut(&mut reports).values_mut().filter(|report| is_importing(report));
+            outdated.for_each(|report| report.stats.etcd = None);
+        }
         let Some(view) = self.router.view() else {
             return status::before_view(&self.router);
         };
-        let reports = self.reports.lock().clone();
-        let input = self.diagnostic_input(&view, &reports, wall_ms());
+        let input = DiagnosticInput { is_restoring, ..self.diagnostic_input(&view, &reports, wall_ms()) };
         status::cluster(&view, self.diagnose(&input, &view), &input.chains)
     }
 

@@ -88,9 +88,10 @@ fn not_served(view: &ClusterView) -> v1::Reason {
         .with_runbook("docs/members.md")
 }
 
-/// Any other write of a key advances the revision, but an import or restore does so only in its last step (ETCD-11).
+/// Release 0.3.0 does not report `restoring`. Any other write of a key advances the revision, but an import or restore
+/// does so only in its last step (ETCD-11).
 fn is_restoring(usage: &v1::EtcdUsage) -> bool {
-    usage.revision == 1 && usage.data_bytes > 0
+    usage.restoring || (usage.revision == 1 && usage.data_bytes > 0)
 }
 
 fn restoring() -> v1::Reason {

@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 #[tonic::async_trait]
 impl Cluster for Handlers {
     async fn status(&self, request: Request<v1::ClusterStatusRequest>) -> GrpcResult<v1::ClusterStatusResponse> {
-        let mut status = self.console.status();
+        let mut status = self.console.status().await;
         self.router.redact_boundaries(&super::caller_of(&request), &mut status).await;
         Ok(Response::new(status))
     }

@@ -17,7 +17,7 @@ pub(super) async fn cluster(
     params: Params,
 ) -> Result<Response, Failure> {
     params.finish()?;
-    let mut status = app.console.status();
+    let mut status = app.console.status().await;
     app.router.redact_boundaries(&caller, &mut status).await;
     let document = ClusterStatus::from_proto(&status, params.encoding())
         .map_err(|error| ApiError::bad_request(error.to_string()))?;

@@ -56,6 +56,7 @@ impl WriteKind {
             Op::Etcd(request) => match &**request {
                 EtcdRequest::Steps { steps, .. } => steps.iter().filter_map(of_step).min(),
                 EtcdRequest::Restore { step, .. } if !step.records.is_empty() => Some(WriteKind::Put),
+                EtcdRequest::UpdateImport { updates, .. } if !updates.is_empty() => Some(WriteKind::Put),
                 _ => None,
             },
             _ => None,

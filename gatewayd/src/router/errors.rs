@@ -99,7 +99,7 @@ pub(crate) fn restoring() -> ApiError {
 
 fn not_empty() -> ApiError {
     let reason = "the cluster is not empty: it has or had keys or leases, or was split; nothing was restored";
-    let remedy = "Check the endpoint: a restore needs a new cluster (docs/backup.md#restore). To add the \
+    let remedy = "Check the endpoint: a restore needs a new cluster, or --replace (docs/backup.md#restore). To add the \
          backup's keys to this cluster instead, run: maree-db-cli backup cat FILE | maree-db-cli import -";
     ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(remedy)
 }

@@ -21,6 +21,7 @@ impl CompactionTimer {
             quota_bytes: usage.quota_bytes,
             history_ms: usage.history_ms,
             leases: usage.leases,
+            restoring: usage.is_restoring,
             uncompacted_ms: u64::try_from(now.duration_since(since).as_millis()).unwrap_or(u64::MAX),
         }
     }

@@ -234,6 +234,15 @@ impl Security {
         Security { tls_remedy: Some(remedy), ..self }
     }
 
+    /// Changes the TLS configuration if TLS is enabled, for example to verify servers differently.
+    #[must_use]
+    pub fn configure_tls(mut self, configure: impl FnOnce(&mut ClientConfig)) -> Security {
+        if let Some(config) = &mut self.tls {
+            configure(Arc::make_mut(config));
+        }
+        self
+    }
+
     fn tls_failure(&self, cause: Cause, reason: &str) -> io::Error {
         let reason = self.tls_remedy.map_or_else(|| reason.to_owned(), |remedy| format!("{reason}. {}", remedy(cause)));
         io::Error::other(TlsFailure { cause, reason })

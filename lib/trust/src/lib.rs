@@ -6,6 +6,7 @@
 pub mod attested;
 pub mod checkpoint;
 mod error;
+pub mod etcd_import;
 pub mod evidence;
 mod file;
 pub mod hash;

@@ -286,6 +286,7 @@ fn ops_of_level_3() -> Vec<Op> {
     vec![
         Op::Restore(Box::new(step)),
         Op::AbandonRestore,
+        Op::Replace(Box::new(mareedb_ipc::wire::stable::restore::Replacement { backup: 2, deletes_data: true })),
         Op::Retain { prefix: key("a"), history_ms: 1_000 },
         Op::Put { key: key("a"), value: key("2") },
         Op::Grant { ttl_ms },

@@ -13,15 +13,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
 
-const LEASE: i64 = i64::MAX - 7;
+pub(super) const LEASE: i64 = i64::MAX - 7;
 const LEASE_WITHOUT_KEYS: i64 = 8;
 
-fn native_client(node: &Node) -> Client {
+pub(super) fn native_client(node: &Node) -> Client {
     Client::from(Connection::secured(vec![node.grpc()], TIMEOUT, tls::security(node.rest())))
 }
 
 /// Writes leases and four pages of keys. A backup reads two pages ahead, and releases its pin with the last one.
-async fn fill(etcd: &EtcdClient) {
+pub(super) async fn fill(etcd: &EtcdClient) {
     for id in [LEASE, LEASE_WITHOUT_KEYS] {
         etcd.leases().lease_grant(pb::LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
     }
@@ -32,14 +32,14 @@ async fn fill(etcd: &EtcdClient) {
 }
 
 /// Returns the current revision and all keys.
-async fn contents(etcd: &EtcdClient) -> (i64, Vec<pb::KeyValue>) {
+pub(super) async fn contents(etcd: &EtcdClient) -> (i64, Vec<pb::KeyValue>) {
     let all = pb::RangeRequest { key: bytes("\0"), range_end: bytes("\0"), ..Default::default() };
     let response = etcd.kv().range(all).await.unwrap().into_inner();
     (response.header.unwrap().revision, response.kvs)
 }
 
 /// Checks that the key space has these keys and the leases of [`fill`], and that its history starts at `revision`.
-async fn assert_continues(etcd: &EtcdClient, revision: i64, keys: &[pb::KeyValue]) {
+pub(super) async fn assert_continues(etcd: &EtcdClient, revision: i64, keys: &[pb::KeyValue]) {
     let found = contents(etcd).await;
     assert_eq!(found.0, revision);
     assert!(found.1 == keys, "the keys, their revisions or their leases differ");
@@ -55,7 +55,8 @@ async fn assert_continues(etcd: &EtcdClient, revision: i64, keys: &[pb::KeyValue
         assert!(watch.next().await.created);
         watch.next().await
     };
-    assert_eq!(first_response(revision).await.compact_revision, revision + 1);
+    assert_eq!(first_response(revision - 1).await.compact_revision, revision);
+    assert_eq!(first_response(revision).await.compact_revision, 0, "a watch can start at the final revision");
     let deletion = first_response(revision + 1).await.events.remove(0);
     assert_eq!((deletion.kv.unwrap().mod_revision, deletion.prev_kv.as_ref()), (revision + 1, keys.first()));
 }
@@ -86,8 +87,8 @@ async fn interrupt<T: std::fmt::Debug>(transfer: impl AsyncFnOnce(&dyn Fn(&v1::B
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_key_spaces_are_backed_up_and_restored_despite_interruptions() {
     let with_users = || serving_etcd(test_cluster(1, "").protected_by(Protection::Users));
-    let clusters = tokio::join!(with_users(), with_users(), healthy(test_cluster(1, "")));
-    let [old, new, plain] = [&clusters.0, &clusters.1, &clusters.2].map(|testbed| &testbed.cluster.nodes[0]);
+    let clusters = tokio::join!(with_users(), with_users());
+    let [old, new] = [&clusters.0, &clusters.1].map(|testbed| &testbed.cluster.nodes[0]);
     let (source, target) = (EtcdClient::new(old.etcd()), EtcdClient::new(new.etcd()));
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("backup");
@@ -106,8 +107,6 @@ async fn both_key_spaces_are_backed_up_and_restored_despite_interruptions() {
     assert!(run_ok(old, &["export"]).contains("leaves out the etcd key space"));
 
     assert!(run(old, &["restore", file], 1).contains("the etcd key space is not empty"));
-    assert!(run(plain, &["restore", file], 1).contains("[etcd]"));
-    assert_eq!(native_client(plain).get("a").await, Ok(None));
 
     let db = native_client(new);
     interrupt(async |progress| db.restore(&path, None, Users::Restore, progress).await).await;
@@ -199,11 +198,12 @@ async fn a_recovered_cluster_is_backed_up_until_an_import_into_it_succeeds() {
 
     let mut import = db.import_etcd(5, false).await.unwrap();
     import.add(record("c")).await.unwrap();
-    assert_eq!(import.finish(5).await, Ok(SKIPPED_TO.cast_unsigned()));
+    // Each of the two imports has moved beyond the revisions that clients could watch.
+    assert_eq!(import.finish(5).await, Ok(SKIPPED_TO.cast_unsigned() + 4));
     let keys = Vec::from_iter(contents(&etcd).await.1.into_iter().map(|pair| (pair.key, pair.mod_revision)));
     assert_eq!(keys, [(bytes("c"), 5)]);
     assert_rejects_older_client(&db).await;
     etcd.kv().delete_range(pb::DeleteRangeRequest { key: bytes("c"), ..Default::default() }).await.unwrap();
-    assert_eq!(contents(&etcd).await, (SKIPPED_TO + 1, Vec::new()));
+    assert_eq!(contents(&etcd).await, (SKIPPED_TO + 5, Vec::new()));
     assert_rejects_older_client(&db).await;
 }

@@ -4,6 +4,8 @@ mod backup;
 mod clients;
 mod cluster;
 mod differential;
+mod follow;
+mod import;
 mod large;
 mod operations;
 mod protocol;

@@ -1,7 +1,7 @@
 //! Runs a real etcd, as a source of imports and as the reference for the etcd API.
 
 use super::TIMEOUT;
-use mareedb_testbed::cluster::{Addresses, ETCD_PORT, GRPC_PORT};
+use mareedb_testbed::cluster::{Addresses, ETCD_PORT, GRPC_PORT, REST_PORT};
 use mareedb_testbed::etcd;
 use mareedb_testbed::process::spawn_child;
 use std::fs::{self, File};
@@ -17,10 +17,18 @@ pub fn run_tool<'a>(name: &str, arguments: impl IntoIterator<Item = &'a str>) ->
     if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
 }
 
+fn spawn(program: &Path, arguments: &[String], dir: &Path) -> Child {
+    let mut command = etcd::command(program);
+    command.args(arguments).current_dir(dir).stderr(File::create(dir.join("log")).unwrap());
+    spawn_child(command).expect("etcd should start")
+}
+
 /// An etcd cluster of one member, which is killed when this is dropped.
 pub struct RealEtcd {
     /// The address for clients.
     pub addr: SocketAddr,
+    program: PathBuf,
+    arguments: Vec<String>,
     child: Child,
     dir: TempDir,
     _addresses: Addresses,
@@ -30,7 +38,13 @@ impl RealEtcd {
     /// Starts an empty etcd and waits until it serves. Reports the test as skipped if etcd is not available.
     pub async fn start() -> Option<RealEtcd> {
         let program = etcd::executable("etcd").inspect_err(|reason| eprintln!("SKIPPED: {reason}")).ok()?;
-        Some(RealEtcd::start_from(program, None).await)
+        Some(RealEtcd::start_from(program, None, &[]).await)
+    }
+
+    /// Like [`RealEtcd::start`], but also serves [`RealEtcd::tls_url`] with the certificate that `flags` configure.
+    pub async fn start_with_tls(flags: &[&str]) -> Option<RealEtcd> {
+        let program = etcd::executable("etcd").inspect_err(|reason| eprintln!("SKIPPED: {reason}")).ok()?;
+        Some(RealEtcd::start_from(program, None, flags).await)
     }
 
     /// Returns whether etcd and its tools are available, and reports the test as skipped if not.
@@ -42,10 +56,10 @@ impl RealEtcd {
 
     /// Restores a snapshot file, and waits until etcd serves it.
     pub async fn restore(snapshot: &Path) -> RealEtcd {
-        RealEtcd::start_from(etcd::executable("etcd").unwrap(), Some(snapshot)).await
+        RealEtcd::start_from(etcd::executable("etcd").unwrap(), Some(snapshot), &[]).await
     }
 
-    async fn start_from(program: PathBuf, snapshot: Option<&Path>) -> RealEtcd {
+    async fn start_from(program: PathBuf, snapshot: Option<&Path>, tls_flags: &[&str]) -> RealEtcd {
         let (addresses, dir) = (Addresses::claim(1), tempfile::tempdir().unwrap());
         let addr = SocketAddr::from((addresses.hosts[0], ETCD_PORT));
         let (url, peer) = (format!("http://{addr}"), format!("http://{}:{GRPC_PORT}", addr.ip()));
@@ -56,19 +70,41 @@ impl RealEtcd {
             let restore = ["snapshot", "restore", snapshot.to_str().unwrap(), "--data-dir", data.to_str().unwrap()];
             run_tool("etcdutl", restore.into_iter().chain(identity)).unwrap();
         }
-        let mut command = etcd::command(program);
-        command
-            .args(["--listen-client-urls", &url, "--advertise-client-urls", &url, "--listen-peer-urls", &peer])
-            .args(identity)
-            .args(["--unsafe-no-fsync", "--log-level", "error"])
-            .current_dir(&dir)
-            .stderr(File::create(dir.path().join("log")).unwrap());
-        let child = spawn_child(command).expect("etcd should start");
-        let real = RealEtcd { addr, child, dir, _addresses: addresses };
-        if let Err(reason) = etcd::await_healthy(addr, TIMEOUT).await {
-            panic!("{reason}\n{}", real.log());
-        }
+        let urls = if tls_flags.is_empty() { url.clone() } else { format!("{url},https://{}:{REST_PORT}", addr.ip()) };
+        let ports = ["--listen-client-urls", &urls, "--advertise-client-urls", &url, "--listen-peer-urls", &peer];
+        let arguments =
+            [&ports[..], &identity[..], &["--unsafe-no-fsync", "--log-level", "error"][..], tls_flags].concat();
+        let arguments = Vec::from_iter(arguments.into_iter().map(str::to_owned));
+        let child = spawn(&program, &arguments, dir.path());
+        let real = RealEtcd { addr, program, arguments, child, dir, _addresses: addresses };
+        real.await_healthy().await;
         real
+    }
+
+    async fn await_healthy(&self) {
+        if let Err(reason) = etcd::await_healthy(self.addr, TIMEOUT).await {
+            panic!("{reason}\n{}", self.log());
+        }
+    }
+
+    pub fn kill(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+
+    /// Starts an etcd that was killed, and waits until it serves.
+    pub async fn restart(&mut self) {
+        self.child = spawn(&self.program, &self.arguments, self.dir.path());
+        self.await_healthy().await;
+    }
+
+    pub fn tls_url(&self) -> String {
+        format!("https://{}:{REST_PORT}", self.addr.ip())
+    }
+
+    /// Returns the path of a file in etcd's working directory.
+    pub fn file(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
     }
 
     /// Returns the URL for clients.
@@ -84,7 +120,6 @@ impl RealEtcd {
 
 impl Drop for RealEtcd {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.kill();
     }
 }

@@ -72,6 +72,8 @@ fn an_unfinished_import_is_reported() {
     for (revision, data_bytes, expected) in [(1, 0, ""), (1, 50, "ETCD_RESTORING"), (2, 50, "")] {
         assert_eq!(problems(v1::EtcdUsage { revision, data_bytes, ..Default::default() }, GB), expected);
     }
+    let replacing = v1::EtcdUsage { revision: 9, restoring: true, ..Default::default() };
+    assert_eq!(problems(replacing, GB), "ETCD_RESTORING");
 }
 
 #[test]

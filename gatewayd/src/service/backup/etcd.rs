@@ -3,14 +3,19 @@
 use super::{BackupService, from_bytes, step_error};
 use crate::auth::{Caller, ReadConsistency};
 use crate::router::{PartitionRef, ReadFrom, is_low_disk, outdated, restoring, unexpected_response};
+use crate::service::kv::remaining_ms;
+use crate::service::partitions::change;
 use bytes::Bytes;
+use mareedb_api::v1::etcd_update::Change;
 use mareedb_api::v1::restore_request::Target;
+use mareedb_api::values::Power;
 use mareedb_api::{ApiError, ErrorCode, RESTORE_CHECK, v1};
-use mareedb_ipc::wire::stable::command::{Op, OpResult};
-use mareedb_ipc::wire::stable::etcd::{EtcdRequest, LOST_REVISIONS_MAX, PageQuery, Span};
+use mareedb_ipc::wire::stable::command::{Op, OpResult, SCALE_LEVEL};
+use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, LOST_REVISIONS_MAX, PageQuery, Span};
 use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::stable::members::ETCD_RECORD_KEY;
-use mareedb_ipc::wire::stable::restore::RestoreStep;
+use mareedb_ipc::wire::stable::partition::PartitionAction;
+use mareedb_ipc::wire::stable::restore::{Replacement, RestoreStep, Update};
 use mareedb_ipc::wire::{ETCD_GROUP, Revision};
 use tokio::time::Instant;
 
@@ -48,17 +53,28 @@ impl BackupService {
         if is_empty && status.revision.0 % LOST_REVISIONS_MAX == 1 { Ok(false) } else { Err(outdated_client()) }
     }
 
-    /// Explains why the cluster has no etcd key space.
-    fn no_etcd(&self) -> ApiError {
+    /// Checks that a restore may create the etcd key space, which the cluster does not have.
+    async fn check_creatable(&self, deadline: Instant) -> Result<(), ApiError> {
         let (reason, remedy) = if self.router.is_bft() {
             ("runs in BFT mode", "Use a cluster in Raft mode that has the etcd API enabled.")
         } else if self.router.config.etcd.enabled {
-            return not_created();
+            return Err(not_created());
+        } else if self.router.await_level(SCALE_LEVEL, deadline).await.is_ok() {
+            return Ok(());
         } else {
-            ("does not have the etcd API enabled", "Set enabled = true in the [etcd] section, and restart the nodes.")
+            let remedy = "Set enabled = true in the [etcd] section and restart the nodes, or finalize the upgrade.";
+            ("does not have the etcd API enabled", remedy)
         };
         let reason = format!("this cluster cannot store etcd data, because it {reason}; nothing was changed");
-        ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(remedy)
+        Err(ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(remedy))
+    }
+
+    /// Creates the etcd key space while its API is disabled, so that no client can see it before it is restored.
+    async fn create_etcd(&self, caller: &Caller, deadline: Instant) -> Result<(), ApiError> {
+        self.require(caller, Power::Backup, deadline).await?;
+        let is_etcd = |it: &v1::PartitionStatus| it.id == u64::from(ETCD_GROUP.0);
+        change(&self.cluster, Caller::internal(), PartitionAction::CreateEtcd, remaining_ms(deadline), is_etcd).await?;
+        if self.has_etcd(deadline).await? { Ok(()) } else { Err(not_created()) }
     }
 
     /// Executes a step or a dry run whose target is the etcd key space.
@@ -70,8 +86,10 @@ impl BackupService {
         let (target, deadline) = (request.target(), self.router.deadline(request.timeout_ms)?);
         let (moment, is_dry_run) = (request.moment.unwrap_or_default(), request.first == RESTORE_CHECK);
         let source = moment.etcd.ok_or_else(|| ApiError::bad_request("`moment.etcd` is required for this target"))?;
-        if !self.has_etcd(deadline).await? {
-            return Err(self.no_etcd());
+        let backup = from_bytes(&moment.id, "the backup's id")?;
+        let exists = self.has_etcd(deadline).await?;
+        if !exists {
+            self.check_creatable(deadline).await?;
         }
         let records = if is_dry_run {
             self.check_limits(request.records, source.data_bytes, target).map_err(etcd_step_error)?;
@@ -79,28 +97,73 @@ impl BackupService {
         } else {
             request.records.into_iter().map(|record| self.to_record(record, target)).collect::<Result<_, _>>()?
         };
+        // The cluster that was backed up may have issued more revisions, whereas the source of an import has stopped.
+        let skipped = if target == Target::Etcd { LOST_REVISIONS_MAX } else { 0 };
+        let revision = Revision(source.revision.saturating_add(skipped));
+        if let Some(updates) = request.updates.filter(|_| !is_dry_run) {
+            return self.update_import(caller, (backup, request.first), updates, revision, deadline).await;
+        }
         let is_start = is_dry_run || (request.first == 0 && records.is_empty() && !request.last);
         let starts_import = target == Target::EtcdImport && is_start;
         // An import replaces another import, but never the etcd half of a restore.
         if starts_import && self.router.replica_status(ReadConsistency::Linearizable, deadline).await?.is_restoring {
             return Err(step_error(restoring()));
         }
-        // The cluster that was backed up may have issued more revisions, whereas the source of an import has stopped.
-        let skipped = if target == Target::Etcd { LOST_REVISIONS_MAX } else { 0 };
-        let backup = from_bytes(&moment.id, "the backup's id")?;
-        let step = Op::Etcd(Box::new(EtcdRequest::Restore {
-            step: RestoreStep { backup, above_unix_ms: 0, first: request.first, records, is_last: request.last },
-            revision: Revision(source.revision.saturating_add(skipped)),
+        if is_dry_run && (request.replace || !exists) {
+            return Ok(v1::RestoreResponse::default());
+        }
+        if !exists {
+            self.create_etcd(caller, deadline).await?;
+        }
+        let has_level_5 = self.router.view().is_some_and(|view| view.level >= SCALE_LEVEL);
+        if is_start && !is_dry_run && (request.replace || (starts_import && has_level_5)) {
+            let replacement = Replacement { backup, deletes_data: request.replace };
+            if !self.replace(caller, target, replacement, deadline).await.map_err(etcd_step_error)? {
+                return Ok(v1::RestoreResponse { deleting: true, ..Default::default() });
+            }
+        }
+        let step = Op::Etcd(Box::new(if request.last && records.is_empty() && has_level_5 && !is_dry_run {
+            let last_keys = if skipped > 0 { Some(Vec::new()) } else { request.last_keys.map(|last| last.keys) };
+            EtcdRequest::FinishRestore { backup, records: request.first, revision, last_keys }
+        } else {
+            let step = RestoreStep { backup, above_unix_ms: 0, first: request.first, records, is_last: request.last };
+            EtcdRequest::Restore { step, revision }
         }));
         match self.write_restore_step(caller, &step, deadline).await {
-            Err(error) if starts_import && error == restoring() => {
-                if is_dry_run {
-                    return Ok(v1::RestoreResponse::default());
-                }
+            Err(error) if starts_import && is_dry_run && error == restoring() => Ok(v1::RestoreResponse::default()),
+            Err(error) if starts_import && !has_level_5 && error == restoring() => {
                 self.discard_etcd(deadline).await?;
                 self.write_restore_step(caller, &step, deadline).await.map_err(etcd_step_error)
             }
             result => result.map_err(etcd_step_error),
+        }
+    }
+
+    /// Applies the updates that follow the first `first` ones of the import `backup`.
+    async fn update_import(
+        &self,
+        caller: &Caller,
+        (backup, first): (u128, u64),
+        v1::EtcdUpdates { updates }: v1::EtcdUpdates,
+        revision: Revision,
+        deadline: Instant,
+    ) -> Result<v1::RestoreResponse, ApiError> {
+        self.router.await_level(SCALE_LEVEL, deadline).await?;
+        let convert = |update: v1::EtcdUpdate| match update.change {
+            Some(Change::Put(record)) => self.to_record(record, Target::EtcdImport).map(Update::Put),
+            Some(Change::DeleteKey(key)) => Ok(Update::DeleteKey(key)),
+            Some(Change::DeleteLease(id)) => Ok(Update::DeleteLease(id)),
+            None => Err(ApiError::bad_request("an update has no change that this release supports")),
+        };
+        let records = first.saturating_add(updates.len() as u64);
+        let updates = updates.into_iter().map(convert).collect::<Result<_, _>>()?;
+        let op = Op::Etcd(Box::new(EtcdRequest::UpdateImport { backup, first, updates, revision }));
+        match self.kv.write_one(caller, "restore", op, "", deadline).await.map_err(etcd_step_error)? {
+            (revision, Some(OpResult::Etcd(EtcdResult::Imported { keys, leases, checksum }))) => {
+                let totals = v1::EtcdImportTotals { keys, leases, checksum: Bytes::copy_from_slice(&checksum) };
+                Ok(v1::RestoreResponse { records, revision, totals: Some(totals), ..Default::default() })
+            }
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -143,7 +206,7 @@ fn etcd_step_error(error: ApiError) -> ApiError {
             error.code,
             "the etcd key space is not empty: it has or had keys, or has leases; nothing was changed",
         )
-        .with_remedy("Check the endpoint, or use a new cluster to which no etcd client has written."),
+        .with_remedy("Check the endpoint. To delete the etcd keys and leases of this cluster, add --replace."),
         ErrorCode::QuotaExceeded if !is_low_disk(&error) => {
             error.with_remedy("Raise etcd.quota_bytes on all nodes, and restart them.")
         }

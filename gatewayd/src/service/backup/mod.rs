@@ -3,11 +3,12 @@
 mod etcd;
 mod layout;
 pub mod partitions;
+mod replace;
 
 use crate::auth::{Caller, ReadConsistency};
 use crate::limits::admission::Kind;
 use crate::limits::sizes::{check_length, etcd_key_bytes_max};
-use crate::router::{Router, restoring, unexpected_response};
+use crate::router::{PartitionRef, Router, restoring, unexpected_response};
 use crate::service::auth::AuthService;
 use crate::service::cluster::ClusterAdmin;
 use crate::service::kv::KvService;
@@ -21,7 +22,7 @@ use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::stable::command::{Item, Op, OpResult};
 use mareedb_ipc::wire::stable::expiry::{Expiry, OnExpiry};
 use mareedb_ipc::wire::stable::local_query::{BackupPoint, LocalQueryKind, LocalQueryResponse};
-use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
+use mareedb_ipc::wire::stable::restore::{Record, Replacement, RestoreStep};
 use mareedb_ipc::wire::{RandomId, Revision};
 use mareedb_ipc::world::wall_ms;
 use mareedb_planted::planted;
@@ -236,6 +237,10 @@ impl BackupService {
     ) -> Result<v1::RestoreResponse, ApiError> {
         let target = Target::try_from(request.target)
             .map_err(|_| ApiError::bad_request("`target` is not a key space that this release supports"))?;
+        if request.describe && request.first == mareedb_api::RESTORE_CHECK {
+            let contents = self.describe(caller, target, self.router.deadline(request.timeout_ms)?).await?;
+            return Ok(v1::RestoreResponse { contents: Some(contents), ..Default::default() });
+        }
         if target != Target::Native {
             return self.restore_etcd(caller, request).await;
         }
@@ -261,6 +266,13 @@ impl BackupService {
         if !request.partition.is_empty() {
             return self.restore_partition(&request.partition, step, deadline).await.map_err(step_error);
         }
+        let is_start = step.first == 0 && step.records.is_empty();
+        if request.replace && is_start && !step.is_last {
+            let replacement = Replacement { backup: step.backup, deletes_data: true };
+            if !self.replace(caller, target, replacement, deadline).await? {
+                return Ok(v1::RestoreResponse { deleting: true, ..Default::default() });
+            }
+        }
         // ACCESS-4: a step without records verifies that the cluster is empty and keeps it empty.
         if let Some(policy) = policy {
             let begin = RestoreStep { first: 0, records: Vec::new(), is_last: false, ..step };
@@ -277,7 +289,6 @@ impl BackupService {
         {
             return Ok(v1::RestoreResponse { pending, ..Default::default() });
         }
-        let is_start = step.first == 0 && step.records.is_empty();
         let mut response =
             self.write_restore_step(caller, &Op::Restore(Box::new(step)), deadline).await.map_err(step_error)?;
         if is_start && !response.whole {
@@ -388,6 +399,13 @@ impl BackupService {
     /// Whether a restore was in progress at the last check.
     pub(crate) fn is_restoring(&self) -> bool {
         self.is_restoring.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the leader confirms that a group has no unfinished restore. A replica and its periodic reports
+    /// learn that later than the client whose restore has completed.
+    pub(crate) async fn has_finished_restoring(&self, group: &PartitionRef) -> bool {
+        let status = self.router.status_of(group, ReadConsistency::Linearizable, Instant::now() + POLL_INTERVAL);
+        status.await.is_ok_and(|status| !status.is_restoring)
     }
 }
 

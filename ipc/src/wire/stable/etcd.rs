@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::command::Item;
-use super::restore::RestoreStep;
+use super::restore::{RestoreStep, Update};
 use crate::wire::Revision;
 
 /// The number of revisions that a restore or a recovery skips, because the lost cluster may have issued them.
@@ -72,6 +72,28 @@ pub enum EtcdRequest {
     ExpireWithinShare {
         /// The limit for the [`history_bytes`] of a lease's keys.
         history_bytes_max: u64,
+    },
+    /// Changes an import that has started and is unfinished. The result is [`EtcdResult::Imported`]. Since level 5.
+    UpdateImport {
+        /// The import's id.
+        backup: u128,
+        /// The number of updates that precede these.
+        first: u64,
+        /// The next updates. Any that have already been applied are skipped.
+        updates: Vec<Update>,
+        /// The source's revision, which no key may exceed.
+        revision: Revision,
+    },
+    /// Like a last `Restore` step without records, but a watch can then start at the final revision. Since level 5.
+    FinishRestore {
+        /// The id of the restore or import.
+        backup: u128,
+        /// The number of records or updates.
+        records: u64,
+        /// The revision of the key space after the restore, unless it already has a higher one.
+        revision: Revision,
+        /// The keys that `revision` has changed, in the order of their events, or `None` if they are unknown.
+        last_keys: Option<Vec<Bytes>>,
     },
 }
 
@@ -286,6 +308,15 @@ pub enum EtcdResult {
     Revoked {
         /// Whether it has more keys than one entry deletes. `Op::ExpireDue` deletes the rest.
         more: bool,
+    },
+    /// The contents of an import after `UpdateImport`. Since level 5.
+    Imported {
+        /// The number of keys.
+        keys: u64,
+        /// The number of leases.
+        leases: u64,
+        /// The sum of the keys' checksums, in big-endian order.
+        checksum: [u8; 16],
     },
 }
 

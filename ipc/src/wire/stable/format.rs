@@ -256,6 +256,7 @@ fn commands_and_operations_of_level_4() {
         (PartitionAction::Unpin { group }, "03 02"),
         (PartitionAction::Recover { group, lost: vec!["a".into()] }, "04 02 01 0161"),
         (PartitionAction::Place { group, nodes: vec!["a".into()], pin: true }, "05 02 01 0161 01"),
+        (PartitionAction::CreateEtcd, "06"),
     ]);
 }
 
@@ -369,6 +370,25 @@ fn etcd_requests_and_results() {
         (LocalQueryResponse::Lease(Some((lease, 6))), "0d 01 09 08 07 0175 06"),
         (LocalQueryResponse::Lease(None), "0d 00"),
     ]);
+}
+
+#[test]
+fn imports_of_level_5() {
+    use super::etcd::{EtcdRequest, EtcdResult};
+    use super::restore::{Record, Replacement, Update};
+    assert_encodings(vec![(Op::Replace(Box::new(Replacement { backup: 3, deletes_data: true })), "14 03 01")]);
+    let lease = Record::Lease { id: 4, ttl_ms: 5, remaining_ms: 2, by: String::new() };
+    let updates = vec![Update::Put(lease), Update::DeleteKey(letter("k")), Update::DeleteLease(4)];
+    let (revision, last_keys) = (Revision(6), Some(vec![letter("k")]));
+    assert_encodings(vec![
+        (
+            EtcdRequest::UpdateImport { backup: 3, first: 2, updates, revision },
+            "09 03 02 03  00 01 04 05 02 00  01 016b  02 04  06",
+        ),
+        (EtcdRequest::FinishRestore { backup: 3, records: 2, revision, last_keys }, "0a 03 02 06 01 01 016b"),
+    ]);
+    let imported = EtcdResult::Imported { keys: 2, leases: 1, checksum: [7; 16] };
+    assert_encodings(vec![(imported, "05 02 01 07070707 07070707 07070707 07070707")]);
 }
 
 #[test]

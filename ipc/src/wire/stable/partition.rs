@@ -78,6 +78,8 @@ pub enum PartitionAction {
         /// Whether the partition is then excluded from automatic rebalancing.
         pin: bool,
     },
+    /// Creates the etcd group even if no member serves the etcd API. Since level 5.
+    CreateEtcd,
 }
 
 impl fmt::Display for PartitionAction {
@@ -93,6 +95,7 @@ impl fmt::Display for PartitionAction {
             PartitionAction::Unpin { group } => write!(out, "unpin partition {}", group.0),
             PartitionAction::Recover { group, lost } => write!(out, "recover {group} without {}", lost.join(", ")),
             PartitionAction::Place { group, nodes, .. } => write!(out, "place {group} on {}", nodes.join(", ")),
+            PartitionAction::CreateEtcd => write!(out, "create the etcd key space"),
         }
     }
 }

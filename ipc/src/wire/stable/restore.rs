@@ -65,3 +65,24 @@ pub struct RestoreStep {
     /// Whether these are the last records of the backup.
     pub is_last: bool,
 }
+
+/// Starts a restore in a group that may have data. The group stops serving at once, and the operation is repeated while
+/// its result is `OpResult::Expire`, until the data and its history are deleted. Since level 5.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replacement {
+    /// The id of the new restore. If that restore has already started, nothing more is deleted.
+    pub backup: u128,
+    /// Whether data that clients can see may be deleted. Otherwise, only an unfinished restore is replaced.
+    pub deletes_data: bool,
+}
+
+/// A change to an unfinished import of the etcd key space. Since level 5.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Update {
+    /// Adds or overwrites a key or a lease.
+    Put(Record),
+    /// Deletes a key if it exists.
+    DeleteKey(Bytes),
+    /// Deletes a lease if it exists and has no keys.
+    DeleteLease(u64),
+}

@@ -4,7 +4,7 @@ use super::command::Item;
 use super::etcd::{EtcdRequest, EtcdResult};
 use super::expiry::{KeyLifetime, OnExpiry};
 use super::log::KeyRange;
-use super::restore::RestoreStep;
+use super::restore::{Replacement, RestoreStep};
 use super::shared_lease::LeaseStep;
 use crate::wire::Revision;
 use bytes::Bytes;
@@ -205,6 +205,8 @@ pub enum Op {
     Etcd(Box<EtcdRequest>),
     /// A step in sharing leases among partitions. It replaces [`Op::AdoptLease`] from level 5 on.
     SharedLease(Box<LeaseStep>),
+    /// Starts a restore that replaces the group's contents. Its results are those of `Restore`. Since level 5.
+    Replace(Box<Replacement>),
 }
 
 /// The parameters of [`Op::Take`].
@@ -259,6 +261,7 @@ impl Op {
             | Op::Retain { .. }
             | Op::Restore(_)
             | Op::AbandonRestore
+            | Op::Replace(_)
             | Op::AdoptLease { .. }
             | Op::ExpireLeases { .. }
             | Op::Etcd(_)

@@ -16,12 +16,18 @@ pub struct Inspected {
     moment: v1::BackupMoment,
     /// The records with the longest key, the longest value and the largest encoding, each with that length.
     largest: [Option<(usize, v1::BackupRecord)>; 3],
+    replaces: bool,
 }
 
 impl Inspected {
     /// Makes the checks apply to a restore with [`RestoreOptions::single_partition`](super::RestoreOptions).
     pub fn merge_partitions(&mut self) {
         self.moment.partitions.clear();
+    }
+
+    /// Makes the checks apply to a restore with [`RestoreOptions::replace`](super::RestoreOptions).
+    pub fn replace_contents(&mut self) {
+        self.replaces = true;
     }
 
     /// Returns the name and minimum value of each setting that a cluster needs to accept this backup.
@@ -70,7 +76,7 @@ pub fn inspect(
         progress(&reader.moment, reader.counts());
     }
     let data_bytes = reader.counts().data_bytes;
-    Ok(Inspected { moment: v1::BackupMoment { data_bytes, ..reader.moment }, largest })
+    Ok(Inspected { moment: v1::BackupMoment { data_bytes, ..reader.moment }, largest, replaces: false })
 }
 
 impl Client {
@@ -83,7 +89,11 @@ impl Client {
     /// Returns an [`Error`] if the cluster would reject the backup or the request fails.
     pub async fn check_restore(&self, backup: &Inspected, users: Users) -> Result<bool, Error> {
         let policy = if users == Users::Restore { backup.moment.policy.clone() } else { bytes::Bytes::new() };
-        let upload = |target| Upload::new(&self.connection, &backup.moment, target);
+        let upload = |target| {
+            let mut upload = Upload::new(&self.connection, &backup.moment, target);
+            upload.replaces = backup.replaces;
+            upload
+        };
         let check_native =
             async |policy, largest: &[v1::BackupRecord]| match upload(Target::Native).check(policy, largest).await {
                 Err(error) if error.code() == Some(ErrorCode::BadRequest) => Ok(false),

@@ -2,14 +2,23 @@
 
 use super::Counts;
 use super::upload::Upload;
-use crate::connection::random;
 use crate::{Client, Error, v1};
 use bytes::Bytes;
 use prost::Message;
 use v1::restore_request::Target;
 
 /// Size up to which records are sent together.
-const BATCH_BYTES: usize = 1 << 20;
+pub(super) const BATCH_BYTES: usize = 1 << 20;
+
+/// The options of [`Client::import_etcd_with`].
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct ImportOptions {
+    /// Only checks that the cluster would accept the data.
+    pub dry_run: bool,
+    /// Deletes the keys, leases and history that the etcd key space has.
+    pub replace: bool,
+}
 
 /// An import in progress. The etcd key space serves no requests until it is finished, replaced or abandoned.
 pub struct EtcdImport<'a> {
@@ -30,12 +39,17 @@ impl Client {
     /// # Errors
     /// Returns an [`Error`] if the cluster has no unused etcd key space or a request fails.
     pub async fn import_etcd(&self, revision: u64, is_dry_run: bool) -> Result<EtcdImport<'_>, Error> {
-        let moment = v1::BackupMoment {
-            id: Bytes::copy_from_slice(&random::<16>()?),
-            etcd: Some(v1::EtcdMoment { revision, data_bytes: 0 }),
-            ..v1::BackupMoment::default()
-        };
-        let mut upload = Upload::new(&self.connection, &moment, Target::EtcdImport);
+        self.import_etcd_with(revision, ImportOptions { dry_run: is_dry_run, replace: false }).await
+    }
+
+    /// Works like [`Client::import_etcd`], with further options.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if the etcd key space is in use and may not be replaced, or if a request fails.
+    pub async fn import_etcd_with(&self, revision: u64, options: ImportOptions) -> Result<EtcdImport<'_>, Error> {
+        let mut upload = Upload::without_backup(&self.connection, Target::EtcdImport, revision)?;
+        let is_dry_run = options.dry_run;
+        upload.replaces = options.replace;
         upload.check_etcd(&[]).await?;
         if !is_dry_run {
             upload.begin(Bytes::new()).await?;
@@ -94,13 +108,22 @@ impl EtcdImport<'_> {
     ///
     /// # Errors
     /// Returns an [`Error`] if a limit is exceeded or a request fails.
-    pub async fn finish(mut self, revision: u64) -> Result<u64, Error> {
+    pub async fn finish(self, revision: u64) -> Result<u64, Error> {
+        self.finish_after(revision, None).await
+    }
+
+    /// Works like [`EtcdImport::finish`]. If `last_keys` lists the keys that `revision` has put or deleted, in the order
+    /// of their events, a watch can start at that revision. Otherwise it is reported as compacted.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if a limit is exceeded or a request fails.
+    pub async fn finish_after(mut self, revision: u64, last_keys: Option<Vec<Bytes>>) -> Result<u64, Error> {
         let etcd = self.upload.moment.etcd.get_or_insert_default();
         *etcd = v1::EtcdMoment { revision: revision.max(etcd.revision), data_bytes: self.counts.etcd_data_bytes };
         if self.is_dry_run {
             return self.upload.check_etcd(&[]).await.map(|()| revision);
         }
         self.flush().await?;
-        self.upload.finish().await
+        self.upload.finish_after(last_keys).await
     }
 }

@@ -1,14 +1,16 @@
-//! Creates, verifies and restores backup files. A restore requires a new cluster.
+//! Creates, verifies and restores backup files. A restore requires a new cluster, or replaces the data of one.
 
 mod check;
 mod etcd_import;
+mod etcd_mirror;
 mod file;
 mod lock;
 mod partitions;
 mod upload;
 
 pub use check::{Inspected, inspect};
-pub use etcd_import::EtcdImport;
+pub use etcd_import::{EtcdImport, ImportOptions};
+pub use etcd_mirror::EtcdMirror;
 pub use file::{Counts, FileError, Reader, Writer, is_partial};
 pub use lock::lock_idle_part;
 
@@ -62,6 +64,9 @@ pub struct RestoreOptions {
     pub single_partition: bool,
     /// Accepts a backup that [`is_partial`].
     pub partial: bool,
+    /// Deletes the contents of each key space that the backup has. Such a restore is never resumed. Check with
+    /// [`Client::key_space_contents`] that the cluster supports it.
+    pub replace: bool,
 }
 
 /// A summary of a backup.
@@ -322,7 +327,15 @@ impl Client {
         if options.single_partition {
             wanted.partitions.clear();
         }
-        let upload = |target| Upload::new(&self.connection, &wanted, target);
+        if options.replace {
+            // The cluster may hold an earlier restore of the same backup.
+            wanted.id = upload::new_id()?;
+        }
+        let upload = |target| {
+            let mut upload = Upload::new(&self.connection, &wanted, target);
+            upload.replaces = options.replace;
+            upload
+        };
         let (mut native, mut etcd) = (upload(Target::Native), reader.moment.etcd.map(|_| upload(Target::Etcd)));
         // The native key space starts first and finishes last, so its state is that of the whole restore.
         if let Some(etcd) = &etcd {
@@ -332,7 +345,7 @@ impl Client {
         let initial = native.begin(policy).await?;
         if initial.whole {
             let reason = "this backup has already been restored into this cluster; nothing was written";
-            let remedy = "To recover its keys, restore it into a new cluster, or run: maree-db-cli backup cat FILE | \
+            let remedy = "To recover its keys, add --replace, or run: maree-db-cli backup cat FILE | \
                  maree-db-cli import -";
             return Err(precondition_failed(reason, remedy).into());
         }
@@ -359,6 +372,14 @@ impl Client {
         }
         native.finish().await?;
         Ok(Summary { counts: reader.counts(), moment: reader.moment, resumed_at })
+    }
+
+    /// Returns what a restore or import that replaces a key space would delete.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if the cluster cannot replace that key space, or if the request fails.
+    pub async fn key_space_contents(&self, target: Target) -> Result<v1::KeySpaceContents, Error> {
+        Upload::without_backup(&self.connection, target, 1)?.describe().await
     }
 
     /// Abandons a restore in progress and returns the number of restored native records, which remain in the cluster.

@@ -1,5 +1,5 @@
-//! Removes the records of an abandoned restore, so that the next restore starts from an empty group. Requires format
-//! level 4.
+//! Removes the records of an abandoned restore, or the data that a restore replaces, so that the next restore starts
+//! from an empty group. Requires format level 4.
 
 use super::batch::Batch;
 use super::{dedup, expiry, write};
@@ -17,6 +17,9 @@ pub(super) fn remove_next_chunk(batch: &mut Batch) -> Result<(), StoreError> {
     // WATCH-5: the removals are not recorded as changes, so readers of earlier revisions have to start again.
     (state.oldest, state.extension.changes_since) = (state.clock, state.clock);
     state.extension.retained.clear();
+    if let Some(etcd) = &mut state.etcd {
+        etcd.imported = Default::default();
+    }
     // Keys are removed before their leases, so that the state stays valid if this restore is abandoned too.
     let is_empty = remove_from(batch, b"d", |batch, key, raw| write::erase(batch, &key[1..], raw))?
         && remove_from(batch, b"l", expiry::erase_lease)?

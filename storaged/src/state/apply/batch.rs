@@ -25,6 +25,8 @@ use std::ops::Bound;
 
 /// Size of the changed pairs after which a batch is finished. Even tiny entries can supersede large values.
 const BYTES_MAX: u64 = 16 << 20;
+/// Number of removals from the history that are held in memory.
+const REMOVALS_HELD_MAX: usize = if cfg!(test) { 4 } else { 4096 };
 
 /// The state to restore when a transaction is rolled back.
 struct Savepoint {
@@ -257,6 +259,10 @@ impl<'a> Batch<'a> {
         for space in [b"a", b"b", b"g", b"h"] {
             for key in self.base.keys_backwards(space.to_vec(), after_prefix(space)) {
                 self.history.push((key?, None));
+                if self.history.len() >= REMOVALS_HELD_MAX {
+                    let spilled = self.spilled.get_or_insert_with(|| LargeBatch::new(&self.base));
+                    spilled.add(std::mem::take(&mut self.history))?;
+                }
             }
         }
         Ok(())

@@ -72,7 +72,7 @@ pub(super) fn advance_clock(state: &mut StateRecord, elapsed_ms: u32) {
 }
 
 /// Records that etcd clients may have been unable to renew their leases until now.
-fn record_interruption(state: &mut StateRecord) {
+pub(super) fn record_interruption(state: &mut StateRecord) {
     if let Some(etcd) = state.etcd.as_mut().filter(|_| state.level >= SCALE_LEVEL) {
         etcd.resumed_ms = state.extension.clock_ms;
     }

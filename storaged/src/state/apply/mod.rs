@@ -14,6 +14,7 @@ pub(super) mod elections;
 pub(super) mod etcd;
 pub(super) mod expiry;
 pub(super) mod expiry_targets;
+mod replace;
 mod restore;
 mod retained_prefixes;
 mod revision;

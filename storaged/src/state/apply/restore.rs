@@ -3,7 +3,7 @@
 //!
 //! A group that once had keys is rejected even if they are all deleted, because their old versions would reappear as
 //! the history of restored keys. The exception is a group that contains only the records of an abandoned restore
-//! ([`abandoned_restore`]).
+//! ([`abandoned_restore`]), or whose data is being replaced ([`super::replace`]).
 //!
 //! The revision of the etcd key space is chosen by the restore, and the next attempt may choose a lower one. Garbage
 //! collection, watches and the chain rely on a clock that never goes back, so there the clock moves only with the last
@@ -14,7 +14,7 @@ use super::txn::{Abort, validation};
 use super::{ApplyContext, abandoned_restore, dedup, expiry, retained_prefixes, write};
 use crate::state::error::StoreError;
 use crate::state::keys;
-use crate::state::records::{self, EtcdState, Restore, Version};
+use crate::state::records::{self, EtcdState, Restore, StateRecord, Version};
 use mareedb_config::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, TTL_MS_MAX};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, PARTITION_LEVEL};
@@ -86,21 +86,20 @@ pub(super) fn etcd_step(
     revision: Revision,
     context: &ApplyContext,
 ) -> Result<OpResult, Abort> {
-    if !(1..=ETCD_REVISION_MAX).contains(&revision.0) {
-        return Err(Abort::invalid(format!("the etcd revision must be between 1 and {ETCD_REVISION_MAX}")));
-    }
+    check_etcd_revision(revision)?;
     if batch.state.partition.has_abandoned_restore {
+        // RESTORE-1: only a replacement has something to delete without having restored any records.
+        if batch.state.extension.restore.is_some_and(|restore| restore.records == 0) && batch.state.is_scaled_etcd() {
+            return Err(Abort::Rejected(Outcome::Restoring));
+        }
         abandon_etcd(batch)?;
         // The gateway sends this step again.
         return Ok(OpResult::Expire { more: true });
     }
-    // A recovery moves the clock of a key space that was never written, too.
-    let is_unused =
-        (batch.state.clock == Revision(1) || !batch.state.extension.is_written) && batch.state.extension.leases == 0;
     let mut restore = match batch.state.extension.restore {
         Some(restore) if restore.backup == step.backup => restore,
         Some(restore) if !restore.is_complete => return Err(Abort::Rejected(Outcome::Restoring)),
-        _ if is_unused => Restore { backup: step.backup, records: 0, is_complete: false },
+        _ if is_unused_etcd(&batch.state) => Restore { backup: step.backup, records: 0, is_complete: false },
         _ => return Err(Abort::Rejected(Outcome::NotEmpty)),
     };
     if !restore.is_complete && step.first != u64::MAX {
@@ -114,11 +113,24 @@ pub(super) fn etcd_step(
             // A recovery from quorum loss during the restore may have moved the clock further.
             state.clock = state.clock.max(revision);
             state.oldest = state.clock;
-            state.etcd = state.etcd.map(|etcd| EtcdState { compacted: Some(state.clock), ..etcd });
+            let (compacted, imported) = (Some(state.clock), Default::default());
+            state.etcd = state.etcd.map(|etcd| EtcdState { compacted, imported, ..etcd });
         }
         state.extension.changes_since = state.clock;
     }
     Ok(OpResult::Restore { records: restore.records, is_complete: restore.is_complete })
+}
+
+pub(super) fn check_etcd_revision(revision: Revision) -> Result<(), Abort> {
+    if !(1..=ETCD_REVISION_MAX).contains(&revision.0) {
+        return Err(Abort::invalid(format!("the etcd revision must be between 1 and {ETCD_REVISION_MAX}")));
+    }
+    Ok(())
+}
+
+/// Returns whether this is an etcd key space that has no leases and never had a key. A recovery moves its clock, too.
+pub(super) fn is_unused_etcd(state: &StateRecord) -> bool {
+    state.etcd.is_some() && (state.clock == Revision(1) || !state.extension.is_written) && state.extension.leases == 0
 }
 
 /// Discards the next records of an unfinished restore of the etcd key space, which serves again once none are left.
@@ -214,6 +226,17 @@ fn fits_etcd(record: &Record) -> bool {
     }
 }
 
+/// Returns the reason why a record cannot belong to an etcd at `revision`, whatever its other records are.
+pub(super) fn invalid_etcd_record(record: &Record, revision: Revision) -> Option<String> {
+    match record {
+        Record::Item(item) if fits_etcd(record) => invalid_item(item, revision.next(), true),
+        Record::Lease { id, ttl_ms, remaining_ms, by: user } if *id != 0 && remaining_ms <= ttl_ms => {
+            validation::invalid_ttl(*ttl_ms).or_else(|| validation::invalid_user(user))
+        }
+        _ => Some("a record that the etcd key space cannot contain".into()),
+    }
+}
+
 /// Checks all records of a step before any is added.
 fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyContext) -> Result<(), Abort> {
     let (mut keys, mut leases, mut bytes) = (BTreeSet::new(), BTreeSet::new(), batch.state.data_bytes);
@@ -269,7 +292,8 @@ fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyCont
     Ok(())
 }
 
-fn add(batch: &mut Batch, record: &Record, context: &ApplyContext) -> Result<(), StoreError> {
+/// Adds a valid record, which must not exist yet.
+pub(super) fn add(batch: &mut Batch, record: &Record, context: &ApplyContext) -> Result<(), StoreError> {
     match record {
         Record::Item(item) => {
             let mut expiry = item.expiry.clone();

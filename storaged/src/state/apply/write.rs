@@ -186,6 +186,18 @@ pub(super) fn restore(batch: &mut Batch, key: &Bytes, version: &Version) {
     set_current(batch, keys::current(key), None, version, write);
 }
 
+/// A change that the last revision of an imported etcd has made.
+pub(super) struct RestoredEvent {
+    pub(super) key: Bytes,
+    pub(super) is_put: bool,
+}
+
+/// Reports changes that a restore has already stored to watches, at the entry's revision.
+pub(super) fn list_restored(batch: &mut Batch, events: Vec<RestoredEvent>) {
+    let write = |RestoredEvent { key, is_put }| KeyWrite::new(key, is_put.then(Bytes::new), Cause::Request, 0);
+    batch.list_changes(&Vec::from_iter(events.into_iter().map(write)));
+}
+
 fn set_current(batch: &mut Batch, current: Vec<u8>, before: Option<&Bytes>, new: &Version, write: KeyWrite) {
     batch.state.data_bytes += size(&write.key, new.value.as_deref());
     if let Some(expiry) = &new.expiry {

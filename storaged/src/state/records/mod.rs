@@ -45,6 +45,8 @@ const VERSION_PARTITIONED: u8 = 9;
 const VERSION_ETCD: u8 = 10;
 /// The version that adds [`EtcdState::resumed_ms`], used once that is above 0.
 const VERSION_ETCD_RESUMED: u8 = 11;
+/// The version that adds [`EtcdState::imported`], used while that is not empty.
+const VERSION_ETCD_IMPORTING: u8 = 12;
 
 /// The value of a large version's garbage pair above format level 0. Other garbage pairs are empty.
 pub(super) const LARGE: &[u8] = &[1];
@@ -189,7 +191,8 @@ pub(super) struct Partitioning {
     pub(super) has_on_expiry: bool,
     /// The revision at which format level 4 was reached.
     pub(super) since: Revision,
-    /// Whether the group has records of an abandoned restore, which the next restore has to remove first.
+    /// Whether the group has records that a restore has to remove first, because it replaces them or because they come
+    /// from an abandoned restore.
     pub(super) has_abandoned_restore: bool,
     /// Empty below format level 5. It is encoded after the other fields, unless it is empty.
     #[serde(skip)]
@@ -206,6 +209,16 @@ pub(super) struct EtcdState {
     /// The expiry clock at the end of the last outage or election, from format level 5 on.
     #[serde(skip)]
     pub(super) resumed_ms: u64,
+    /// The keys that the updates of an unfinished import have left, from format level 5 on.
+    #[serde(skip)]
+    pub(super) imported: ImportedKeys,
+}
+
+/// The number of keys of an import, and the wrapping sum of their checksums.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ImportedKeys {
+    pub(super) count: u64,
+    pub(super) checksum: u128,
 }
 
 /// A split in progress.
@@ -406,7 +419,10 @@ impl StateRecord {
         let Some(etcd) = &self.etcd else { return record };
         let mut out = vec![VERSION_ETCD, 0, 0, 0, 0];
         encode_into(etcd, &mut out);
-        if etcd.resumed_ms > 0 {
+        if etcd.imported != ImportedKeys::default() {
+            out[0] = VERSION_ETCD_IMPORTING;
+            encode_into(&(etcd.resumed_ms, etcd.imported), &mut out);
+        } else if etcd.resumed_ms > 0 {
             out[0] = VERSION_ETCD_RESUMED;
             encode_into(&etcd.resumed_ms, &mut out);
         }
@@ -422,7 +438,7 @@ impl StateRecord {
             return Err(StoreError::Damaged("checksum mismatch in the state record".into()));
         }
         let state = match head[0] {
-            VERSION_ETCD | VERSION_ETCD_RESUMED => return StateRecord::decode_etcd(head[0], body),
+            VERSION_ETCD..=VERSION_ETCD_IMPORTING => return StateRecord::decode_etcd(head[0], body),
             VERSION => read(body)?,
             VERSION_WITH_LEVEL => {
                 let (state, level): (StateRecord, _) = read(body)?;
@@ -455,7 +471,7 @@ impl StateRecord {
             version if version > VERSION_ETCD => {
                 let message = format!(
                     "the state record has format version {version}, but this release supports up to \
-                     {VERSION_ETCD}"
+                     {VERSION_ETCD_IMPORTING}"
                 );
                 return Err(StoreError::Newer(message));
             }
@@ -484,10 +500,13 @@ impl StateRecord {
     fn decode_etcd(version: u8, body: &[u8]) -> Result<StateRecord, StoreError> {
         let damaged = || StoreError::Damaged("the etcd fields of the state record are invalid".into());
         let (mut etcd, mut record) = decode_first::<EtcdState>(body).map_err(|_| damaged())?;
-        if version == VERSION_ETCD_RESUMED {
+        if version >= VERSION_ETCD_RESUMED {
             (etcd.resumed_ms, record) = decode_first(record).map_err(|_| damaged())?;
         }
-        if matches!(record.first(), Some(&(VERSION_ETCD | VERSION_ETCD_RESUMED))) {
+        if version == VERSION_ETCD_IMPORTING {
+            (etcd.imported, record) = decode_first(record).map_err(|_| damaged())?;
+        }
+        if matches!(record.first(), Some(&(VERSION_ETCD..=VERSION_ETCD_IMPORTING))) {
             return Err(damaged());
         }
         let state = StateRecord { etcd: Some(etcd), ..StateRecord::decode(record)? };

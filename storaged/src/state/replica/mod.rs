@@ -270,9 +270,10 @@ impl Replica {
         let mut changed = false;
         let mut taken = 0;
         for entry in entries {
-            // A seal covers the state immediately after its entry. Removed history must not be rewritten in the same
-            // batch.
-            if batch.is_full() || last_seal(&batch.state) != seal_before || is_cleared(&batch.state) {
+            // A seal covers the state immediately after its entry. The removal of all history shares no batch with
+            // entries that write history.
+            let is_removal_bound = batch.state.partition.has_abandoned_restore != was_abandoned;
+            if batch.is_full() || last_seal(&batch.state) != seal_before || is_removal_bound {
                 break;
             }
             taken += 1;

@@ -38,7 +38,8 @@ impl Replica {
     pub(crate) fn widen_for_changes(&self, view: &mut View) {
         if let Some(compaction) = &self.compaction {
             // WATCH-1: this is read after the tree was pinned, so the view has all of that history.
-            view.state.compacted = compaction.lock().effective();
+            // RESTORE-2: the history from before a restore has no grace period, because it has been removed.
+            view.state.compacted = compaction.lock().effective().max(view.state.changes_since);
             view.state.oldest = Revision(view.state.compacted.0.saturating_sub(1)).max(self.floor);
         }
     }

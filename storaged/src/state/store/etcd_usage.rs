@@ -17,6 +17,7 @@ impl Store {
             quota_bytes: state.rules.quota_bytes,
             history_ms: state.rules.history_ms,
             leases: state.extension.leases,
+            is_restoring: state.extension.is_restoring(),
         }))
     }
 }

@@ -194,8 +194,8 @@ fn state_record_encoding_is_stable() {
     assert_eq!(marked.encode()[5..], [&unmarked[5..], &hex("02 02 03  01 04  01")[..]].concat());
     assert_eq!(StateRecord::decode(&marked.encode()).unwrap(), marked);
 
-    state.etcd =
-        Some(crate::state::records::EtcdState { hybrid: Revision(300), compacted: Some(Revision(1)), resumed_ms: 0 });
+    let compacted = Some(Revision(1));
+    state.etcd = Some(crate::state::records::EtcdState { hybrid: Revision(300), compacted, ..Default::default() });
     let body = [hex("ac02 0101"), bytes].concat();
     let bytes = [&[10][..], &crc32c::crc32c(&body).to_le_bytes(), &body].concat();
     assert_eq!(state.encode(), bytes);
@@ -204,6 +204,12 @@ fn state_record_encoding_is_stable() {
     state.etcd.as_mut().unwrap().resumed_ms = 7;
     let body = [&body[..4], &[7], &body[4..]].concat();
     let bytes = [&[11][..], &crc32c::crc32c(&body).to_le_bytes(), &body].concat();
+    assert_eq!(state.encode(), bytes);
+    assert_eq!(StateRecord::decode(&bytes).unwrap(), state);
+
+    state.etcd.as_mut().unwrap().imported = crate::state::records::ImportedKeys { count: 2, checksum: 300 };
+    let body = [&body[..5], &hex("02 ac02")[..], &body[5..]].concat();
+    let bytes = [&[12][..], &crc32c::crc32c(&body).to_le_bytes(), &body].concat();
     assert_eq!(state.encode(), bytes);
     assert_eq!(StateRecord::decode(&bytes).unwrap(), state);
 }

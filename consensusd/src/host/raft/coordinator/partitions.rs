@@ -10,7 +10,7 @@ use crate::host::raft::partitions::survivors::online_survivors;
 use crate::host::timer::Schedule;
 use crate::members::requests::precondition_failed;
 use crate::members::{Metadata, NodeState, PartitionRecord, Role};
-use crate::messages::partition_report::PartitionReport;
+use crate::messages::partition_report::{EtcdLimits, PartitionReport};
 use crate::messages::raft::Membership;
 use crate::partitions::leaders::Leaders;
 use crate::partitions::requests::{self, Decision};
@@ -63,6 +63,11 @@ fn record_like(groups: &Groups, group: GroupId, model: GroupId) -> Option<Partit
     is_stable.then_some(record)
 }
 
+/// Returns the record for a new etcd group, or `None` while the membership is changing.
+fn etcd_record(groups: &Groups, leader: NodeId) -> Option<PartitionRecord> {
+    Some(PartitionRecord { leader: Some(leader), ..record_like(groups, ETCD_GROUP, META_GROUP)? })
+}
+
 /// Returns the metadata with a record added for the only partition, or `None` while its membership is changing.
 fn with_first_record(groups: &Groups, metadata: &Metadata) -> Option<Metadata> {
     let record = record_like(groups, FIRST_DATA_GROUP, FIRST_DATA_GROUP)?;
@@ -84,14 +89,14 @@ impl PartitionCoordinator {
     /// Evaluates an operator's partition request that arrived at `since`.
     pub(super) fn evaluate(
         &self,
+        io: &Io,
         cluster: &Cluster,
         groups: &Groups,
         leaders: &Leaders,
-        action: &PartitionAction,
-        since: u64,
+        (action, since): (&PartitionAction, u64),
         round: Round<'_>,
     ) -> Result<Decision, MembersError> {
-        let Round { metadata, observed, now, .. } = round;
+        let Round { metadata, observed, me, now, .. } = round;
         if metadata.cluster.next_level < PARTITION_LEVEL {
             let remedy = "Once all nodes are online and run this release, run: maree-db-cli cluster finalize.";
             return Err(precondition_failed(
@@ -108,10 +113,18 @@ impl PartitionCoordinator {
         {
             return Err(requests::split_error(at, *reason));
         }
+        if *action == PartitionAction::CreateEtcd
+            && metadata.etcd.is_none()
+            && let Some(record) = etcd_record(groups, me)
+        {
+            let limits = EtcdLimits { quota_bytes: io.config.etcd.quota_bytes, history_ms: io.config.etcd.history_ms };
+            return Ok(Decision::Write(etcd::create(metadata, record, limits, Default::default())));
+        }
         let reports = leaders.all_current(now);
         let online = online_survivors(cluster, leaders, now);
         let is_for_etcd = match action {
             PartitionAction::Split { .. } => false,
+            PartitionAction::CreateEtcd => true,
             PartitionAction::Move { group, .. }
             | PartitionAction::Lead { group, .. }
             | PartitionAction::Recover { group, .. }
@@ -140,8 +153,7 @@ impl PartitionCoordinator {
             tracing::info!(?placement, "applying new partition settings on which all members agree");
             return Some(Metadata { placement, ..metadata.clone() });
         }
-        let placement = || Some(PartitionRecord { leader: Some(me), ..record_like(groups, ETCD_GROUP, META_GROUP)? });
-        if let Some(next) = etcd::next(metadata, &leaders.etcd_settings(), placement) {
+        if let Some(next) = etcd::next(metadata, &leaders.etcd_settings(), || etcd_record(groups, me)) {
             if metadata.etcd.is_none() {
                 tracing::info!(group = %ETCD_GROUP, "creating the group of the etcd API");
             }

@@ -122,7 +122,8 @@ impl RequestHandler<'_> {
             MembersAction::Jobs => return Evaluation::Reply(Ok(())),
             MembersAction::Partition(action) => {
                 let partitions = &self.coordinator.partitions;
-                match partitions.evaluate(self.cluster, self.groups, self.leaders, action, pending.since, round) {
+                let request = (action, pending.since);
+                match partitions.evaluate(self.io, self.cluster, self.groups, self.leaders, request, round) {
                     Ok(Decision::Wait(_)) if now < pending.deadline => return Evaluation::Wait,
                     Ok(Decision::Wait(condition)) => Err(MembersError::new(
                         MembersErrorKind::NotReady,

@@ -3,12 +3,13 @@
 //! Versions, changes, leases and sessions are stored as in any other group. The clock differs: it starts at 1, and only
 //! an entry that changes a key advances it, by exactly 1 (ETCD-1).
 
+mod import;
 mod leases;
 mod steps;
 
 use super::batch::Batch;
 use super::txn::Abort;
-use super::{ApplyContext, bulk_delete, restore};
+use super::{ApplyContext, bulk_delete, replace, restore};
 use crate::state::error::StoreError;
 use crate::state::records::{EtcdState, StateRecord};
 use mareedb_ipc::wire::Revision;
@@ -66,13 +67,16 @@ pub(super) fn transact(batch: &mut Batch, txn: &Txn, context: &ApplyContext) -> 
             Some(
                 EtcdRequest::RevokeWithin { .. }
                 | EtcdRequest::ExpireWithin { .. }
-                | EtcdRequest::ExpireWithinShare { .. },
+                | EtcdRequest::ExpireWithinShare { .. }
+                | EtcdRequest::UpdateImport { .. }
+                | EtcdRequest::FinishRestore { .. },
             ),
         ) if !batch.state.is_scaled_etcd() => {
             return Ok(Outcome::Unsupported);
         }
         (_, Some(request)) => execute(batch, request, context),
         ([Op::AbandonRestore], _) => Ok(restore::abandon_etcd(batch)?),
+        ([Op::Replace(replacement)], _) => replace::step(batch, replacement).map_err(Failure::from),
         _ if batch.state.extension.is_restoring() => return Ok(Outcome::Restoring),
         ([Op::ExpireDue], _) => leases::expire(batch, None, false),
         _ => return Ok(Outcome::Unsupported),
@@ -95,6 +99,12 @@ pub(super) fn transact(batch: &mut Batch, txn: &Txn, context: &ApplyContext) -> 
 fn execute(batch: &mut Batch, request: &EtcdRequest, context: &ApplyContext) -> Result<OpResult, Failure> {
     Ok(OpResult::Etcd(match request {
         EtcdRequest::Restore { step, revision } => return Ok(restore::etcd_step(batch, step, *revision, context)?),
+        EtcdRequest::UpdateImport { backup, first, updates, revision } => {
+            import::update(batch, (*backup, *first), updates, *revision, context)?
+        }
+        EtcdRequest::FinishRestore { backup, records, revision, last_keys } => {
+            return Ok(import::finish(batch, (*backup, *records), *revision, last_keys.as_deref(), context)?);
+        }
         _ if batch.state.extension.is_restoring() => return Err(Abort::Rejected(Outcome::Restoring).into()),
         EtcdRequest::Steps { steps, restriction } => steps::execute(batch, steps, restriction.as_ref(), context)?,
         EtcdRequest::Grant { lease, ttl_ms } => leases::grant(batch, *lease, *ttl_ms, context)?,

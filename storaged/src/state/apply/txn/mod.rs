@@ -77,7 +77,8 @@ pub(super) fn transact(
     if batch.state.etcd.is_some() {
         return super::etcd::transact(batch, txn, context);
     }
-    if batch.state.extension.is_restoring() && !matches!(txn.success[..], [Op::Restore(_) | Op::AbandonRestore]) {
+    let is_restore_step = matches!(txn.success[..], [Op::Restore(_) | Op::AbandonRestore | Op::Replace(_)]);
+    if batch.state.extension.is_restoring() && !is_restore_step {
         return Ok(Outcome::Restoring);
     }
     let mut succeeded = true;
@@ -219,6 +220,7 @@ fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> R
         Op::Retain { prefix, history_ms } => retained_prefixes::set(&mut batch.state, prefix, *history_ms)?,
         Op::Restore(step) => restore::step(batch, step, context)?,
         Op::AbandonRestore => restore::abandon(batch),
+        Op::Replace(replacement) => super::replace::step(batch, replacement)?,
         // The gateway has not seen the new format level yet, and will route the request again.
         Op::AdoptLease { .. } if batch.state.uses_tickets() => {
             return Err(Abort::Rejected(Outcome::WrongEpoch { epoch: context.range.epoch }));

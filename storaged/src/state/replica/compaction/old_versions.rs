@@ -85,10 +85,13 @@ impl Replica {
     /// Removes one round of the garbage pairs in `[from, end)` with their versions. Returns the key reached, or `None`
     /// if a snapshot has replaced the tree.
     fn remove_garbage(&self, from: Vec<u8>, end: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        // Scan without the writer lock. Only a restore that replaces an abandoned one modifies history before the
-        // horizon.
-        let is_abandoned = || self.with_state(|state| state.partition.has_abandoned_restore);
-        let was_abandoned = is_abandoned();
+        // Scan without the writer lock. Only a restore that replaces other data modifies history before the horizon.
+        let restore = || {
+            self.with_state(|state| {
+                (state.partition.has_abandoned_restore, state.extension.restore.map(|it| it.backup))
+            })
+        };
+        let restore_before = restore();
         let pin = self.tree().pin();
         let (old, upto) = garbage(&pin, &from, end)?;
         let mut changes = Changes::new();
@@ -107,7 +110,7 @@ impl Replica {
             if writer.replaced {
                 return Ok(None);
             }
-            if was_abandoned && !is_abandoned() {
+            if restore() != restore_before {
                 return Ok(Some(from));
             }
             self.write(changes);

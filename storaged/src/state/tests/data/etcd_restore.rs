@@ -2,9 +2,10 @@
 
 use super::*;
 use mareedb_ipc::wire::ETCD_GROUP;
-use mareedb_ipc::wire::stable::command::ETCD_LEVEL;
-use mareedb_ipc::wire::stable::etcd::{EtcdRequest, PageQuery, Span, Step};
-use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
+use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, SCALE_LEVEL};
+use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, PageQuery, ScanQuery, Span, Step};
+use mareedb_ipc::wire::stable::restore::{Record, Replacement, RestoreStep, Update};
+use mareedb_trust::etcd_import::key_checksum;
 
 /// A lease id that is negative in the etcd API, and above any revision.
 const LEASE: u64 = u64::MAX;
@@ -23,6 +24,39 @@ impl Space {
         space.apply(&Command::Raise { level: ETCD_LEVEL });
         space.apply(&open_session());
         space
+    }
+
+    fn at_level_5() -> Space {
+        let mut space = Space::new();
+        space.apply(&Command::Raise { level: SCALE_LEVEL });
+        space
+    }
+
+    fn reopen(self) -> Space {
+        let Space { store, index, _dir: dir } = self;
+        drop(store);
+        Space { store: Store::open(options(dir.path())).unwrap(), index, _dir: dir }
+    }
+
+    /// Applies one entry of a replacement, and returns whether it needs another.
+    fn replace(&mut self, backup: u128, deletes_data: bool) -> Result<bool, Outcome> {
+        let (_, result) = self.run(Op::Replace(Box::new(Replacement { backup, deletes_data })))?;
+        Ok(matches!(result, OpResult::Expire { .. }))
+    }
+
+    fn update(&mut self, backup: u128, first: u64, updates: &[Update]) -> Result<OpResult, Outcome> {
+        let request = EtcdRequest::UpdateImport { backup, first, updates: updates.to_vec(), revision: Revision(50) };
+        self.run(Op::Etcd(Box::new(request))).map(|(_, result)| result)
+    }
+
+    fn finish(&mut self, revision: u64, records: u64, last_keys: Option<&[&'static str]>) -> Result<u64, Outcome> {
+        let last_keys = last_keys.map(|keys| keys.iter().map(|key| Bytes::from(*key)).collect());
+        self.request(EtcdRequest::FinishRestore {
+            backup: revision.into(),
+            records,
+            revision: Revision(revision),
+            last_keys,
+        })
     }
 
     /// Applies a command, and lets garbage collection drop whatever it considers unreadable.
@@ -165,4 +199,93 @@ fn completed_etcd_restore_is_not_abandoned_and_can_be_repeated() {
     assert_eq!(space.items(50), Ok(vec![item("k", 50)]));
     assert_eq!(space.restore(60, 0, &[], false), Err(Outcome::NotEmpty));
     assert_eq!(space.restore(50, 0, &records, true), Ok(50));
+}
+
+/// RESTORE-1, RESTORE-2
+#[test]
+fn replacement_serves_nothing_until_it_is_complete_and_leaves_no_history() {
+    let mut space = Space::at_level_5();
+    space.request(EtcdRequest::Grant { lease: LEASE, ttl_ms: 5_000 }).unwrap();
+    for key in ["a", "b", "c", "k", "k", "k", "k", "k", "k", "a"] {
+        space.put(key).unwrap();
+    }
+    assert_eq!(space.replace(5, false), Err(Outcome::NotEmpty));
+    while space.replace(5, true).unwrap() {
+        space = space.reopen();
+        assert_eq!(space.items(11), Err(ReadError::Restoring.into()));
+        assert_eq!(space.restore(7, 0, &[], true), Err(Outcome::Restoring), "a late step of another restore");
+    }
+    space.restore(5, 0, &[lease(), Record::Item(item("k", 3))], false).unwrap();
+    assert_eq!(space.finish(5, 2, None), Ok(13), "RESTORE-2");
+    assert_eq!(space.replace(5, true), Ok(false), "a late retry deletes nothing");
+    assert_eq!(space.put("k"), Ok(14));
+    assert_eq!(space.items(13), Ok(vec![item("k", 3)]), "a newer old version would hide this one");
+    assert_eq!(space.changes_after(12), Ok(1));
+    assert!(space.changes_after(11).is_err());
+    let span = Span { start: Bytes::new(), end: Bytes::new() };
+    let page = PageQuery { span, revision: Some(Revision(11)), limit: 9, keys_only: false, counts: false };
+    let continued = ScanQuery { page, keys: Vec::new(), bytes_max: u32::MAX, is_continued: true };
+    assert!(space.query(LocalQueryKind::EtcdScan(continued)).is_err());
+}
+
+#[test]
+fn replacement_test_detects_planted_fault() {
+    assert_detects(
+        Fault::ReplacementKeepsRevision,
+        replacement_serves_nothing_until_it_is_complete_and_leaves_no_history,
+    );
+}
+
+#[test]
+fn replacement_needs_level_5() {
+    assert_eq!(Space::new().replace(5, true), Err(Outcome::Unsupported));
+}
+
+/// RESTORE-3
+#[test]
+fn import_updates_apply_once_and_report_the_checksum_of_the_stored_keys() {
+    let mut space = Space::at_level_5();
+    let put = |item| Update::Put(Record::Item(item));
+    assert!(matches!(space.update(50, 0, &[]), Err(Outcome::Invalid { .. })), "the import has not started");
+    while space.replace(50, false).unwrap() {}
+    let leased = Item { expiry: Some(Box::new(Expiry { lease: LEASE, ..Expiry::default() })), ..item("l", 9) };
+    let updates = [
+        Update::Put(lease()),
+        put(leased),
+        put(Item { value: vec![1; 10_000].into(), ..item("k", 10) }),
+        put(item("gone", 11)),
+        Update::DeleteLease(LEASE),
+        put(item("k", 50)),
+        Update::DeleteKey("gone".into()),
+    ];
+    space.update(50, 0, &updates[..4]).unwrap();
+    space = space.reopen();
+    let sum =
+        key_checksum(b"k", &[7; 100], [2, 50, 3, 0]).wrapping_add(key_checksum(b"l", &[7; 100], [2, 9, 3, LEASE]));
+    let totals = Ok(OpResult::Etcd(EtcdResult::Imported { keys: 2, leases: 1, checksum: sum.to_be_bytes() }));
+    assert_eq!(space.update(50, 0, &updates), totals, "RESTORE-3");
+    assert_eq!(space.update(50, 0, &updates[..4]), totals, "a late retry");
+    for (first, updates) in [(8, vec![]), (7, vec![Update::DeleteKey("k".into()), put(item("future", 51))])] {
+        assert!(matches!(space.update(50, first, &updates), Err(Outcome::Invalid { .. })));
+    }
+    assert_eq!(space.finish(50, 7, Some(&["k", "gone"])), Ok(50));
+    assert_eq!(space.items(50).unwrap()[0], item("k", 50));
+    assert_eq!(space.changes_after(49), Ok(2));
+    assert!(space.changes_after(48).is_err());
+    assert!(matches!(space.update(50, 7, &updates), Err(Outcome::Invalid { .. })), "the import is complete");
+}
+
+#[test]
+fn import_test_detects_planted_fault() {
+    assert_detects(Fault::ImportMissesDeletion, import_updates_apply_once_and_report_the_checksum_of_the_stored_keys);
+}
+
+#[test]
+fn final_revision_stays_compacted_unless_its_events_are_known() {
+    for last_keys in [None, Some(&["older"][..]), Some(&["k", "k"][..])] {
+        let mut space = Space::at_level_5();
+        space.restore(50, 0, &[item("k", 50), item("older", 9)].map(Record::Item), false).unwrap();
+        assert_eq!(space.finish(50, 2, last_keys), Ok(50));
+        assert!(space.changes_after(49).is_err(), "{last_keys:?}");
+    }
 }

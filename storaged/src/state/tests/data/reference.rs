@@ -267,7 +267,7 @@ impl Model {
                 self.retained.entry(prefix.clone()).or_insert((*history_ms, self.revision));
                 OpResult::Done
             }
-            Op::Restore(_) | Op::AbandonRestore => unreachable!("restores are not modelled"),
+            Op::Restore(_) | Op::AbandonRestore | Op::Replace(_) => unreachable!("restores are not modelled"),
             Op::AdoptLease { .. } | Op::ExpireLeases { .. } | Op::Etcd(_) | Op::SharedLease(_) => {
                 unreachable!("splits are not modelled")
             }

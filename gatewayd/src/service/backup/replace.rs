@@ -1,0 +1,121 @@
+//! Describes and deletes the contents of a key space, so that a restore or an import can replace them.
+
+use super::BackupService;
+use crate::auth::{Caller, ReadConsistency, Requirement};
+use crate::router::{PartitionRef, ReadFrom, unexpected_response};
+use crate::service::kv::remaining_ms;
+use bytes::Bytes;
+use mareedb_api::v1::restore_request::Target;
+use mareedb_api::values::Power;
+use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_ipc::wire::stable::command::{Op, OpResult, SCALE_LEVEL};
+use mareedb_ipc::wire::stable::etcd::{PageQuery, Span};
+use mareedb_ipc::wire::stable::restore::Replacement;
+use mareedb_planted::planted;
+use tokio::time::Instant;
+
+/// Returns the time at which half of the time until `deadline` is over.
+fn halfway(deadline: Instant) -> Instant {
+    deadline - deadline.saturating_duration_since(Instant::now()) / 2
+}
+
+fn unsupported(reason: &str, remedy: &str) -> ApiError {
+    ApiError::new(ErrorCode::PreconditionFailed, format!("{reason}; nothing was changed")).with_remedy(remedy)
+}
+
+impl BackupService {
+    /// Returns the only group of a key space, provided that the cluster can replace its contents.
+    async fn replaceable(&self, target: Target, deadline: Instant) -> Result<PartitionRef, ApiError> {
+        if self.router.is_bft() {
+            return Err(unsupported("the data of a cluster in BFT mode cannot be replaced", "Use a new cluster."));
+        }
+        self.router.await_level(SCALE_LEVEL, deadline).await?;
+        Ok(if target == Target::Native { self.router.partition_of(b"") } else { PartitionRef::etcd() })
+    }
+
+    /// Returns what a replacement would delete.
+    pub(super) async fn describe(
+        &self,
+        caller: &Caller,
+        target: Target,
+        deadline: Instant,
+    ) -> Result<v1::KeySpaceContents, ApiError> {
+        self.require(caller, Power::Backup, deadline).await?;
+        let group = self.replaceable(target, deadline).await?;
+        if target == Target::Native && !group.range.end.is_empty() {
+            let reason = "the native keys are split into partitions, and cannot be replaced";
+            return Err(unsupported(reason, "Restore into a new cluster."));
+        }
+        if target != Target::Native && !self.has_etcd(deadline).await? {
+            return Ok(v1::KeySpaceContents { keys: Some(0), leases: 0, revision: 1, unfinished: false });
+        }
+        let status = self.router.status_of(&group, ReadConsistency::Linearizable, deadline).await?;
+        let keys = match target {
+            _ if status.is_restoring => None,
+            Target::Native => {
+                let prefix = Some(Bytes::new());
+                let all =
+                    v1::RangeRequest { prefix, timeout_ms: remaining_ms(halfway(deadline)), ..Default::default() };
+                self.kv.count(Caller::internal(), all).await.ok().map(|counted| counted.count)
+            }
+            Target::Etcd | Target::EtcdImport => self.count_etcd_keys(halfway(deadline)).await,
+        };
+        Ok(v1::KeySpaceContents {
+            keys,
+            leases: status.leases,
+            revision: status.revision.0,
+            unfinished: status.is_restoring,
+        })
+    }
+
+    async fn count_etcd_keys(&self, deadline: Instant) -> Option<u64> {
+        let (mut count, mut next) = (0, Some(Bytes::new()));
+        while let Some(start) = next {
+            let span = Span { start, end: Bytes::new() };
+            let query = PageQuery { span, revision: None, limit: 0, keys_only: true, counts: true };
+            let page = self.router.read_etcd_page(&query, ReadFrom::Quorum, deadline).await.ok()?.ok()?;
+            (count, next) = (count + page.count, page.next);
+        }
+        Some(count)
+    }
+
+    pub(super) async fn require(&self, caller: &Caller, privilege: Power, deadline: Instant) -> Result<(), ApiError> {
+        let need = Requirement::Privilege(privilege);
+        self.router.allow(caller, "restore", need, ReadConsistency::Linearizable, deadline).await.map(drop)
+    }
+
+    /// Starts a restore, and deletes what the key space contains. If the caller has asked for the deletion, returns
+    /// `false` when half of the time is over, and the step must be repeated.
+    pub(super) async fn replace(
+        &self,
+        caller: &Caller,
+        target: Target,
+        replacement: Replacement,
+        deadline: Instant,
+    ) -> Result<bool, ApiError> {
+        self.require(caller, Power::Backup, deadline).await?;
+        // RESTORE-4: the user of a nightly backup job must not be able to delete all data.
+        let needs_admin = replacement.deletes_data;
+        planted!(ReplacementWithoutAdmin => let needs_admin = false);
+        if needs_admin {
+            self.require(caller, Power::Admin, deadline).await?;
+            caller.record_action(if target == Target::Native {
+                "replace the native keys"
+            } else {
+                "replace the etcd keys"
+            });
+        }
+        let (group, pause_at) = (self.replaceable(target, deadline).await?, halfway(deadline));
+        loop {
+            let op = Op::Replace(Box::new(replacement.clone()));
+            match self.router.write_in(&group, "restore", op, deadline).await? {
+                Some(OpResult::Expire { .. }) if replacement.deletes_data && Instant::now() >= pause_at => {
+                    return Ok(false);
+                }
+                Some(OpResult::Expire { .. }) => {}
+                Some(OpResult::Restore { .. }) => return Ok(true),
+                _ => return Err(unexpected_response()),
+            }
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! Tests `import --follow` against a real etcd.
+
+use super::backup::{LEASE, contents, fill};
+use super::import::{cli_command, etcdctl, first_response, require_password};
+use super::{EtcdClient, await_etcd, bytes, etcd_cluster, pb, serving_etcd};
+use crate::support::real_etcd::RealEtcd;
+use crate::support::{TIMEOUT, kill_and_await_daemons, poll_until, test_cluster};
+use mareedb_testbed::cluster::Node;
+use mareedb_testbed::process::{spawn_child, suspend};
+use mareedb_testbed::tls::Protection;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::Value;
+use std::io::{BufRead, BufReader, Write};
+use std::os::fd::AsFd;
+use std::process::{Child, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::sync::mpsc;
+
+fn send(pid: u32, signal: Signal) {
+    kill(Pid::from_raw(pid.cast_signed()), signal).unwrap();
+}
+
+/// A running `import --follow`, which is killed when this is dropped.
+struct Import {
+    child: Child,
+    reports: mpsc::UnboundedReceiver<Value>,
+}
+
+impl Import {
+    async fn start(node: &Node, options: &[&str]) -> Import {
+        let mut command = cli_command(node, &["import", "--space", "etcd", "--follow", "-o", "json"]);
+        command.args(options).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = spawn_child(command).unwrap();
+        let (lines, (sender, reports)) =
+            (BufReader::new(child.stdout.take().unwrap()).lines(), mpsc::unbounded_channel());
+        std::thread::spawn(move || {
+            lines.map_while(Result::ok).try_for_each(|line| sender.send(serde_json::from_str(&line).unwrap()))
+        });
+        let mut import = Import { child, reports };
+        import.await_report(|report| report["state"] == "following").await;
+        import
+    }
+
+    async fn await_report(&mut self, is_wanted: impl Fn(&Value) -> bool) -> Value {
+        let search = async {
+            loop {
+                let report = self.reports.recv().await.expect("the import should still run");
+                eprintln!("{report}");
+                if is_wanted(&report) {
+                    return report;
+                }
+            }
+        };
+        tokio::time::timeout(TIMEOUT, search).await.expect("the import should report this")
+    }
+
+    async fn await_reason(&mut self, text: &str) {
+        self.await_report(|report| report["reason"].as_str().is_some_and(|reason| reason.contains(text))).await;
+    }
+
+    async fn exit_code(&mut self) -> Option<i32> {
+        poll_until(async || self.child.try_wait().unwrap().ok_or_else(|| "the import still runs".to_owned()))
+            .await
+            .code()
+    }
+
+    /// Requests the cut-over, and suspends the import while its keeper raises the fence. Returns the keeper's pid.
+    async fn suspend_behind_fence(&self, real: &RealEtcd) -> u32 {
+        let pid = self.child.id();
+        let keeper =
+            std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap().trim().parse().unwrap();
+        suspend(keeper).unwrap();
+        let commands = std::fs::File::open(format!("/proc/{keeper}/fd/0")).unwrap();
+        send(pid, Signal::SIGUSR1);
+        let mut readable = [PollFd::new(commands.as_fd(), PollFlags::POLLIN)];
+        assert_eq!(poll(&mut readable, PollTimeout::try_from(TIMEOUT).unwrap()), Ok(1));
+        suspend(pid).unwrap();
+        send(keeper, Signal::SIGCONT);
+        await_fence(real, true).await;
+        keeper
+    }
+}
+
+impl Drop for Import {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+fn is_fenced(real: &RealEtcd) -> bool {
+    let (is_written, text) = etcdctl(real, &["put", "probe", ""]);
+    assert!(is_written || text.contains("corrupt cluster"), "{text}");
+    !is_written
+}
+
+async fn await_fence(real: &RealEtcd, expected: bool) {
+    poll_until(async || if is_fenced(real) == expected { Ok(()) } else { Err(format!("fenced: {}", !expected)) }).await;
+}
+
+/// Puts and deletes keys and leases until it is told to stop or etcd fails.
+async fn write(etcd: EtcdClient, is_stopped: Arc<AtomicBool>) -> Result<(), tonic::Status> {
+    for round in (0..).take_while(|_| !is_stopped.load(Ordering::Relaxed)) {
+        let lease = etcd.leases().lease_grant(pb::LeaseGrantRequest { id: 0, ttl: 600 }).await?.into_inner().id;
+        for prefix in ["0", "bb", "z"] {
+            let key = bytes(&format!("{prefix}/{}", round % 7));
+            etcd.kv()
+                .put(pb::PutRequest { key, value: bytes(&round.to_string()), lease, ..Default::default() })
+                .await?;
+        }
+        if round % 3 == 0 {
+            etcd.leases().lease_revoke(pb::LeaseRevokeRequest { id: lease }).await?;
+        }
+        etcd.kv()
+            .delete_range(pb::DeleteRangeRequest { key: bytes("z/2"), range_end: bytes("z/5"), prev_kv: false })
+            .await?;
+        // This limits the load, and waits for nothing.
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+    Ok(())
+}
+
+async fn lease_ttls(etcd: &EtcdClient) -> Vec<(i64, i64)> {
+    let mut ttls = Vec::new();
+    for pb::LeaseStatus { id } in
+        etcd.leases().lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner().leases
+    {
+        let lease = etcd.leases().lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: false }).await.unwrap();
+        ttls.push((id, lease.into_inner().granted_ttl));
+    }
+    ttls.sort_unstable();
+    ttls
+}
+
+/// Checks that both sides have the same revision, keys and leases, and the same events in that revision.
+async fn assert_equal(source: &EtcdClient, target: &EtcdClient) {
+    let (expected, found) = (contents(source).await, contents(target).await);
+    assert_eq!(found.0, expected.0);
+    assert!(found.1 == expected.1, "the keys differ");
+    assert_eq!(lease_ttls(target).await, lease_ttls(source).await);
+    assert_eq!(first_response(target, found.0).await.events, first_response(source, found.0).await.events);
+}
+
+/// RESTORE-3
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn import_follows_etcd_through_a_restart_and_a_compaction_until_its_writers_stop() {
+    let (Some(mut real), testbed) = tokio::join!(RealEtcd::start(), etcd_cluster(1, "")) else { return };
+    let (node, is_stopped) = (&testbed.cluster.nodes[0], Arc::new(AtomicBool::new(false)));
+    let (source, target) = (EtcdClient::new(real.addr), EtcdClient::new(node.etcd()));
+    fill(&source).await;
+    let writer = tokio::spawn(write(source.clone(), is_stopped.clone()));
+    let mut import = Import::start(node, &["--etcd", &real.url()]).await;
+    assert!(target.get("a").await.is_err());
+    send(import.child.id(), Signal::SIGUSR1);
+    import.await_reason("a client still writes").await;
+
+    real.kill();
+    writer.await.unwrap().unwrap_err();
+    import.await_report(|report| report["state"] == "disconnected").await;
+    real.restart().await;
+    let source = EtcdClient::new(real.addr);
+    // etcd sends these deletions in fragments.
+    let large = pb::DeleteRangeRequest { key: bytes("b"), range_end: bytes("f"), prev_kv: false };
+    let deleted = source.kv().delete_range(large).await.unwrap().into_inner().header.unwrap().revision;
+    let is_up_to = |revision: i64| move |report: &Value| report["revision"] == revision.to_string().as_str();
+    let resumed = |report: &Value| {
+        assert_ne!(report["state"], "copying", "the copy should continue where it was");
+        is_up_to(deleted)(report) && report["lag_revisions"] == 0
+    };
+    import.await_report(resumed).await;
+
+    suspend(import.child.id()).unwrap();
+    real.kill();
+    real.restart().await;
+    let source = EtcdClient::new(real.addr);
+    source.leases().lease_revoke(pb::LeaseRevokeRequest { id: LEASE }).await.unwrap();
+    let revision = source.put("after", "the compaction").await.unwrap();
+    source.kv().compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+    let writer = tokio::spawn(write(source.clone(), is_stopped.clone()));
+    send(import.child.id(), Signal::SIGCONT);
+    import.await_reason("the copy starts again").await;
+    import.await_report(|report| report["state"] == "following").await;
+
+    is_stopped.store(true, Ordering::Relaxed);
+    writer.await.unwrap().unwrap();
+    source.put("last", "").await.unwrap();
+    writeln!(import.child.stdin.as_ref().unwrap(), "cutover").unwrap();
+    import.await_report(|report| report["state"] == "complete").await;
+    assert_eq!(import.exit_code().await, Some(0));
+    assert_equal(&source, &target).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fenced_cut_over_under_load_loses_no_write() {
+    let (Some(real), testbed) = tokio::join!(RealEtcd::start(), etcd_cluster(1, "")) else { return };
+    let node = &testbed.cluster.nodes[0];
+    let (source, target) = (EtcdClient::new(real.addr), EtcdClient::new(node.etcd()));
+    // The copy has several pages, between which the writer changes keys on both sides of the scan.
+    for chunk in 0..40 {
+        let put = |number| pb::PutRequest { key: bytes(&format!("c/{chunk}/{number}")), ..Default::default() };
+        let success =
+            (0..128).map(|number| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(number))) });
+        source.kv().txn(pb::TxnRequest { success: success.collect(), ..Default::default() }).await.unwrap();
+    }
+    let writer = tokio::spawn(write(source.clone(), Arc::default()));
+    let mut import = Import::start(node, &["--etcd", &real.url(), "--fence", "--max-pause", "60s"]).await;
+    send(import.child.id(), Signal::SIGUSR1);
+    assert_eq!(import.await_report(|report| report["state"] == "complete").await["fenced"], true);
+    assert_eq!(import.exit_code().await, Some(0));
+    assert!(writer.await.unwrap().unwrap_err().message().contains("corrupt cluster"));
+    assert_equal(&source, &target).await;
+}
+
+/// RESTORE-5
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_interrupted_cut_over_lifts_its_fence_and_can_be_repeated() {
+    let protected = serving_etcd(test_cluster(1, "").protected_by(Protection::Users));
+    let (Some(real), mut testbed) = tokio::join!(RealEtcd::start_with_tls(&["--auto-tls"]), protected) else { return };
+    require_password(&real);
+    let (url, certificate) = (real.tls_url(), real.file("default.etcd/fixtures/client/cert.pem"));
+    let source = ["--etcd", &url, "--etcd-ca", certificate.to_str().unwrap(), "--etcd-user", "root", "--fence"];
+    let options = [&source[..], &["--max-pause", "60s"][..]].concat();
+    let node = &mut testbed.cluster.nodes[0];
+
+    for (signal, code) in [(Signal::SIGINT, Some(130)), (Signal::SIGKILL, None)] {
+        let mut import = Import::start(node, &options).await;
+        import.suspend_behind_fence(&real).await;
+        // The import cannot complete before it sees the signal.
+        let gateway = node.suspend_daemon("gatewayd").unwrap();
+        send(import.child.id(), signal);
+        send(import.child.id(), Signal::SIGCONT);
+        assert_eq!(import.exit_code().await, code);
+        send(gateway, Signal::SIGCONT);
+        poll_until(async || if is_fenced(&real) { Err("RESTORE-5: etcd is still fenced".into()) } else { Ok(()) })
+            .await;
+    }
+
+    // If the whole machine of the import fails, the next import lifts the fence.
+    let import = Import::start(node, &options).await;
+    send(import.suspend_behind_fence(&real).await, Signal::SIGKILL);
+    drop(import);
+    assert!(is_fenced(&real));
+    let mut import = Import::start(node, &[&source[..], &["--max-pause", "1ms", "--timeout", "8s"][..]].concat()).await;
+    assert!(!is_fenced(&real));
+
+    // Without the node, the import first exceeds its pause and then fails.
+    import.suspend_behind_fence(&real).await;
+    kill_and_await_daemons(node);
+    send(import.child.id(), Signal::SIGCONT);
+    await_fence(&real, false).await;
+    assert_ne!(import.exit_code().await, Some(0));
+    node.start().unwrap();
+
+    poll_until(async || node.get_json("/v1/cluster").await).await;
+    let mut import = Import::start(node, &options).await;
+    assert!(etcdctl(&real, &["put", "last", "write"]).0);
+    send(import.child.id(), Signal::SIGUSR1);
+    assert_eq!(import.exit_code().await, Some(0));
+    assert!(is_fenced(&real));
+    await_etcd(&testbed).await;
+    let last = EtcdClient::new(testbed.cluster.nodes[0].etcd()).get("last").await.unwrap();
+    assert_eq!(last.unwrap().value, "write");
+}

@@ -1,0 +1,187 @@
+//! Tests what keeps a restore or an import from surprising etcd's clients, and how both replace a cluster's data.
+
+use super::backup::{LEASE, assert_continues, contents, fill, native_client};
+use super::{EtcdClient, await_etcd, bytes, etcd_cluster, pb, serving_etcd};
+use crate::support::real_etcd::RealEtcd;
+use crate::support::{await_healthy, cli_path, code_and_text, healthy, poll_until, run, run_ok, stop, test_cluster};
+use mareedb_testbed::cluster::Node;
+use mareedb_testbed::etcd;
+use mareedb_testbed::tls::{self, Authority, Protection};
+use std::process::Command;
+
+pub(super) const PASSWORD: &str = "a long password";
+
+/// Returns a command that runs the CLI against `node`, with the password of etcd's root user.
+pub(super) fn cli_command(node: &Node, arguments: &[&str]) -> Command {
+    let mut command = Command::new(cli_path());
+    command.envs(tls::variables(node)).env("MAREEDB_ETCD_PASSWORD", PASSWORD);
+    command.args(["--endpoint", &node.grpc()]).args(arguments);
+    command
+}
+
+/// Runs etcdctl as the root user, and returns whether it succeeded, and its output.
+pub(super) fn etcdctl(real: &RealEtcd, arguments: &[&str]) -> (bool, String) {
+    let mut command = etcd::command(etcd::executable("etcdctl").unwrap());
+    command.args(["--endpoints", &real.url(), "--dial-timeout=30s", "--command-timeout=30s"]);
+    let (code, text) = code_and_text(command.arg(format!("--user=root:{PASSWORD}")).args(arguments).output().unwrap());
+    (code == 0, text)
+}
+
+pub(super) fn require_password(real: &RealEtcd) {
+    for arguments in [&["user", "add", &format!("root:{PASSWORD}")][..], &["auth", "enable"]] {
+        let (is_done, text) = etcdctl(real, arguments);
+        assert!(is_done, "{text}");
+    }
+}
+
+/// Returns the first response with events or an error of a watch on all keys.
+pub(super) async fn first_response(etcd: &EtcdClient, start_revision: i64) -> pb::WatchResponse {
+    let all = pb::WatchCreateRequest { key: bytes("\0"), range_end: bytes("\0"), start_revision, ..Default::default() };
+    let mut watch = etcd.watch(all).await.unwrap();
+    assert!(watch.next().await.created);
+    watch.next().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_is_restored_before_the_etcd_port_serves_and_again_to_roll_back() {
+    let (old, mut new) = tokio::join!(etcd_cluster(1, ""), healthy(test_cluster(3, "")));
+    let (old, dir) = (&old.cluster.nodes[0], tempfile::tempdir().unwrap());
+    let (source, path) = (EtcdClient::new(old.etcd()), dir.path().join("backup"));
+    let file = path.to_str().unwrap();
+    fill(&source).await;
+    run_ok(old, &["put", "native", "saved"]);
+    run_ok(old, &["backup", file]);
+    let (revision, keys) = contents(&source).await;
+
+    let restored = run_ok(&new.cluster.nodes[0], &["restore", file]);
+    assert!(restored.contains("until the etcd API is enabled"), "{restored}");
+    for node in &new.cluster.nodes {
+        let status = node.get_json("/v1/cluster").await.unwrap().to_string();
+        assert!(!status.contains("RESTORING"), "{status}");
+    }
+    new.cluster.nodes.iter_mut().for_each(stop);
+    new.cluster.enable_etcd().unwrap();
+    new.cluster.start_all().unwrap();
+    await_healthy(&new).await;
+    await_etcd(&new).await;
+    let node = &new.cluster.nodes[1];
+    let (target, db) = (EtcdClient::new(node.etcd()), native_client(node));
+    assert_continues(&target, revision + 1_000_000_000, &keys).await;
+
+    let before = target.put("later", "").await.unwrap();
+    run_ok(node, &["put", "native", "later"]);
+    run_ok(node, &["put", "extra", "later"]);
+    let native_before = db.get("extra").await.unwrap().unwrap().mod_revision;
+    let announced = run(node, &["restore", file, "--replace"], 64);
+    assert!(announced.contains("2 native keys, 0 leases") && announced.contains("5 etcd keys, 1 lease"), "{announced}");
+    assert!(target.get("later").await.unwrap().is_some());
+    run_ok(node, &["restore", file, "--replace", "--yes"]);
+    assert_continues(&target, before + 2, &keys).await;
+    assert_eq!(db.get("extra").await, Ok(None));
+    assert_eq!(db.get("native").await.unwrap().unwrap().value, "saved");
+    run(node, &["get", "extra", "--revision", &native_before.to_string()], 1);
+    run_ok(node, &["put", "extra", "again"]);
+    assert!(db.get("extra").await.unwrap().unwrap().mod_revision > native_before);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn import_warns_of_unseen_keys_and_lost_protection_and_accepts_a_self_signed_etcd() {
+    let dir = tempfile::tempdir().unwrap();
+    // This certificate is marked as a CA, like those from `openssl req -x509`.
+    let authority = Authority::new(cli_path(), dir.path()).unwrap();
+    let [certificate, key] = ["ca.pem", "ca.key"].map(|name| authority.file(name).display().to_string());
+    let flags = ["--cert-file", &certificate, "--key-file", &key];
+    let (Some(real), testbed) = tokio::join!(RealEtcd::start_with_tls(&flags), etcd_cluster(1, "")) else { return };
+    let (node, url) = (&testbed.cluster.nodes[0], real.tls_url());
+    EtcdClient::new(real.addr).put("/app/secret", "hidden").await.unwrap();
+    require_password(&real);
+    for line in [
+        "role add app",
+        "role grant-permission app readwrite /app/ --prefix",
+        "role grant-permission app read /single",
+        "user add alice:secret",
+        "user grant-role alice app",
+    ] {
+        assert!(etcdctl(&real, &Vec::from_iter(line.split(' '))).0, "{line}");
+    }
+    let import = |trusted: &str, options: &[&str]| {
+        let mut command = cli_command(node, &["import", "--etcd", &url, "--etcd-ca", trusted, "--etcd-user", "root"]);
+        code_and_text(command.args(options).output().unwrap())
+    };
+
+    let other = Authority::new(cli_path(), &dir.path().join("other")).unwrap().file("ca.pem");
+    let (code, untrusted) = import(other.to_str().unwrap(), &[]);
+    assert!(code == 1 && untrusted.contains("certificate"), "{untrusted}");
+    let (code, native) = import(&certificate, &[]);
+    assert!(code == 0 && native.contains("add --space etcd") && native.contains("anonymous clients"), "{native}");
+    let (code, moved) = import(&certificate, &["--space", "etcd"]);
+    assert!(code == 0 && moved.contains("anonymous clients") && !moved.contains("etcd API is enabled"), "{moved}");
+    assert!(moved.contains("# no equivalent: the role app may read the single key '/single'"), "{moved}");
+    let commands = Vec::from_iter(moved.lines().filter_map(|line| line.strip_prefix("  maree-db-cli ")));
+    let expected = [
+        "role add root --power admin,backup --etcd-write ''",
+        "role add app --etcd-write=/app/",
+        "user add alice --role=app",
+        "user add root --role=root",
+    ];
+    assert_eq!(commands, expected);
+    for command in commands {
+        let mut cli = Command::new(cli_path());
+        cli.arg("--config").arg(&node.config).args(command.split(' ').map(|word| word.trim_matches('\'')));
+        let (code, text) =
+            code_and_text(cli.args(command.starts_with("user").then_some("--no-password")).output().unwrap());
+        assert_eq!(code, 0, "{command}: {text}");
+    }
+}
+
+/// RESTORE-1, RESTORE-2, RESTORE-4
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rehearsal_is_replaced_only_by_an_admin_who_confirms_it() {
+    let protected = serving_etcd(test_cluster(1, "").protected_by(Protection::Users));
+    let (Some(real), mut testbed) = tokio::join!(RealEtcd::start(), protected) else { return };
+    let (node, url) = (&testbed.cluster.nodes[0], real.url());
+    let (source, target) = (EtcdClient::new(real.addr), EtcdClient::new(node.etcd()));
+    let import = ["import", "--etcd", &url, "--space", "etcd", "--replace", "--yes"];
+    fill(&source).await;
+    let mut as_root = Command::new(cli_path());
+    let (code, text) = code_and_text(as_root.arg("--config").arg(&node.config).args(&import[..5]).output().unwrap());
+    assert_eq!(code, 0, "{text}");
+    let imported = contents(&source).await.0;
+    assert_eq!(first_response(&target, imported).await.events, first_response(&source, imported).await.events);
+
+    target.leases().lease_grant(pb::LeaseGrantRequest { id: 99, ttl: 600 }).await.unwrap();
+    target.put("b", "rehearsed").await.unwrap();
+    let rehearsed = target.put("rehearsal", "").await.unwrap();
+    source.put("c", "newer").await.unwrap();
+    assert!(run(node, &import[..5], 1).contains("add --replace"));
+    assert!(run(node, &import[..6], 64).contains("6 etcd keys, 3 leases"));
+    run_ok(node, &[&import[..6], &["--dry-run"][..]].concat());
+    run_ok(node, &["user", "add", "nightly", "--no-password", "--power", "backup"]);
+    let token = run_ok(node, &["user", "token", "nightly"]);
+    let mut as_backup_user = cli_command(node, &import);
+    let (code, text) =
+        code_and_text(as_backup_user.env("MAREEDB_TOKEN", token.lines().next().unwrap()).output().unwrap());
+    assert!(code == 1 && text.contains("PERMISSION_DENIED"), "RESTORE-4: {text}");
+    assert_eq!(contents(&target).await.0, rehearsed);
+
+    // An import that is interrupted after its deletion leaves nothing to be seen, even after a crash.
+    let mut watch = target.watch(pb::WatchCreateRequest { key: bytes("b"), ..Default::default() }).await.unwrap();
+    assert!(watch.next().await.created);
+    drop(native_client(node).mirror_etcd(true).await.unwrap());
+    assert!(watch.responses.message().await.is_err());
+    let node = &mut testbed.cluster.nodes[0];
+    crate::support::kill_and_await_daemons(node);
+    node.start().unwrap();
+    poll_until(async || match target.get("b").await {
+        Ok(found) => panic!("RESTORE-1: a client has seen {found:?}"),
+        Err(status) if status.message().contains("restore is in progress") => Ok(()),
+        Err(status) => Err(status.to_string()),
+    })
+    .await;
+
+    run_ok(node, &import);
+    assert!(first_response(&target, rehearsed + 1).await.compact_revision > rehearsed, "RESTORE-2");
+    let leases = target.leases().lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner().leases;
+    assert!(leases.len() == 2 && leases.iter().any(|lease| lease.id == LEASE), "{leases:?}");
+    assert_continues(&target, rehearsed + 4, &contents(&source).await.1).await;
+}

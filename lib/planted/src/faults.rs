@@ -161,6 +161,7 @@ faults! {
     RenewalsIgnored,
     /// A lock's key keeps its fencing token when it is overwritten without its lease (LEASE-7).
     LockTokensKept,
+    LongKeysUnordered,
     /// Each new leader resets all leases to their full TTL (LEASE-2).
     LeasesBeginAnew,
     /// A lease can be renewed after the removal of its keys has started (LEASE-3).

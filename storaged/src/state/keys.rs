@@ -31,12 +31,28 @@
 use mareedb_config::bounds;
 use mareedb_ipc::wire::{RandomId, Revision};
 
-/// Maximum length of a user key under any settings. Escaping can double it, and the result must fit the engine's limit.
+/// Maximum length of a native key under any settings. A longer etcd key is a long key (ADR 65).
 pub(super) const KEY_BYTES_MAX: usize = bounds::KEY_BYTES_MAX;
 /// Maximum length of a range bound, which is that of the longest key's successor.
 pub(super) const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
 /// Overhead of a tree key beyond the escaped user key: two keyspace bytes, two revisions and the terminator.
 pub(super) const EXTRA_BYTES: usize = 2 + 2 * 8 + 2;
+
+/// Maximum length of a range bound in the etcd key space, from format level 5.
+pub(super) const ETCD_BOUND_BYTES_MAX: usize = bounds::ETCD_KEY_BYTES_MAX + 1;
+/// Maximum length of a tree key. Escaping can double a user key.
+pub(super) const TREE_KEY_BYTES_MAX: usize = 2 * bounds::ETCD_KEY_BYTES_MAX + EXTRA_BYTES;
+
+/// Returns whether a tree key is longer than that of any native key. Whatever collects a number of keys must stop at
+/// such a key, because it may have megabytes.
+pub(super) fn is_long_tree_key(key: &[u8]) -> bool {
+    key.len() > 2 * BOUND_BYTES_MAX + EXTRA_BYTES
+}
+
+/// Returns the maximum length of a range bound in a query.
+pub(super) fn bound_bytes_max(is_etcd: bool) -> usize {
+    if is_etcd { ETCD_BOUND_BYTES_MAX } else { BOUND_BYTES_MAX }
+}
 
 /// Key of the state record.
 pub(super) const STATE_RECORD: &[u8] = b"s-state";
@@ -213,9 +229,9 @@ pub(super) fn parse_retained_change(bytes: &[u8]) -> Option<(Revision, &[u8])> {
     is_user_key(key).then(|| (Revision(u64::from_be_bytes(*revision)), key))
 }
 
-/// Returns whether `key` has a valid length for a user key.
+/// Returns whether `key` has a valid length for a user key of either key space.
 pub(super) fn is_user_key(key: &[u8]) -> bool {
-    (1..=KEY_BYTES_MAX).contains(&key.len())
+    (1..=bounds::ETCD_KEY_BYTES_MAX).contains(&key.len())
 }
 
 pub(super) fn lease(id: u64) -> Vec<u8> {

@@ -110,7 +110,7 @@ pub fn history_bytes(key: &[u8], value_bytes: u64) -> u64 {
 /// machine can tell whose lease an id refers to (ETCD-4).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restriction {
-    /// The user, who must own the lease unless it has no owner.
+    /// The user, who below level 5 must own the lease unless it has no owner.
     pub user: String,
     /// The writable prefixes, which must cover the keys of the lease.
     pub prefixes: Vec<Bytes>,
@@ -389,7 +389,7 @@ pub struct Page {
     pub items: Vec<Item>,
     /// The number of keys that the page covers, including `items`.
     pub count: u64,
-    /// The first key that the page does not cover, if any.
+    /// The first key that the page does not cover, if any. A long key may be cut to a prefix that follows the page.
     pub next: Option<Bytes>,
     /// The replica's latest revision.
     pub newest: Revision,

@@ -7,6 +7,7 @@ use super::write_cache::WriteCache;
 use crate::state::chain::{ChainDelta, NewLeaves};
 use crate::state::engine::Pair;
 use crate::state::error::StoreError;
+use crate::state::keys::is_long_tree_key;
 use crate::state::read::counts::Delta;
 use crate::state::records::change_list::ChangeList;
 use crate::state::records::digest::{is_in_digest, pair_hash};
@@ -354,14 +355,15 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Returns at most `limit` pairs of `[from, to)`, including the batch's own writes.
+    /// Returns at most `limit` pairs of `[from, to)`, including the batch's own writes. A long key ends them.
     pub(crate) fn range(&self, from: Vec<u8>, to: Bound<Vec<u8>>, limit: usize) -> Result<Vec<Pair>, StoreError> {
         let mut out = Vec::new();
         self.scan(from, to, |key, value| {
+            let is_long = is_long_tree_key(&key);
             if out.len() < limit {
                 out.push((key, value));
             }
-            Ok(out.len() < limit)
+            Ok(out.len() < limit && !is_long)
         })?;
         Ok(out)
     }

@@ -76,13 +76,13 @@ impl BulkDelete {
         mut visit: impl FnMut(&mut Batch, Bytes, Bytes) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let mut next = Some(self.from.clone());
-        while let Some(from) = next {
+        while let Some(from) = next.take() {
             let mut chunk = Vec::new();
             batch.scan_stored(from, self.to.clone(), |key, stored| {
+                next = (chunk.len() + 1 == CHUNK_KEYS || keys::is_long_tree_key(&key)).then(|| [&key[..], &[0]].concat());
                 chunk.push((key, stored));
-                Ok(chunk.len() < CHUNK_KEYS)
+                Ok(next.is_none())
             })?;
-            next = chunk.get(CHUNK_KEYS - 1).map(|(last, _)| [&last[..], &[0]].concat());
             for (key, stored) in chunk {
                 visit(batch, Bytes::from(key).slice(self.prefix_bytes..), stored)?;
             }

@@ -34,7 +34,7 @@ const STEP_MS_MAX: u64 = 15_000;
 const ETCD_STEP_MS_MAX: u64 = 1_500;
 /// Maximum time that the holder of an etcd lease gets to reconnect after an outage or an election.
 const RECONNECT_MS_MAX: u64 = 60_000;
-/// Maximum number of leases per group.
+/// Maximum number of leases per group. From format level 5, the etcd group has no limit.
 const LEASES_MAX: u64 = 1_000_000;
 /// Maximum number of `x` pairs that one entry checks.
 const CHECKS_PER_ENTRY_MAX: usize = 4096;
@@ -197,7 +197,7 @@ pub(super) fn detach(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
 }
 
 fn check_lease_limit(batch: &Batch) -> Result<(), Abort> {
-    if batch.state.extension.leases >= LEASES_MAX {
+    if batch.state.extension.leases >= LEASES_MAX && !batch.state.is_scaled_etcd() {
         return Err(Abort::invalid(format!("there are {LEASES_MAX} leases, and no more can be: revoke some")));
     }
     Ok(())

@@ -3,13 +3,14 @@
 use super::compaction_horizon::CompactionHorizon;
 use super::compaction_policy::TABLE_BYTES_MAX;
 use super::levels::{Run, into_runs};
+use super::long_keys;
 use super::memtable::Memtable;
 use super::merge::{Direction, Entries, Merge};
 use super::table::{self, Layout, Table, family, family_fences, pair_bytes};
 use super::{Engine, Layer, Urgency};
 use crate::state::error::StoreError;
 use bytes::Bytes;
-use lsm_tree::{InternalValue, Slice, ValueType};
+use lsm_tree::Slice;
 use mareedb_ipc::world::now;
 use std::ops::Bound;
 
@@ -123,8 +124,7 @@ impl Engine {
         self.check_space(bytes, Urgency::Normal)?;
         changes.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         let part: Entries<'_> = Box::new(changes.iter().map(|(key, value)| {
-            let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
-            Ok(InternalValue::from_components(key, value.as_deref().unwrap_or_default(), seqno, kind))
+            Ok(long_keys::entry(Slice::from(&key[..]), value.as_deref().map(Slice::from), seqno))
         }));
         let mut tables: Vec<_> = staged.0.iter().flat_map(|run| run.0.clone()).collect();
         if let Some(last) = staged.0.get(STAGED_RUNS_MAX) {

@@ -1,8 +1,9 @@
 //! Holds recent writes in key order, with every version that a snapshot may need.
 
+use super::long_keys;
 use super::merge::{Direction, Entries};
 use bytes::Bytes;
-use lsm_tree::{InternalValue, Slice, ValueType};
+use lsm_tree::{InternalValue, Slice};
 use parking_lot::RwLock;
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -24,10 +25,8 @@ struct Writes {
 impl Writes {
     fn below(&self, key: &Slice, seqno: u64) -> Option<InternalValue> {
         let older = || self.older[..self.older.partition_point(|(at, _)| *at < seqno)].last();
-        Some(match Some(&self.newest).filter(|(at, _)| *at < seqno).or_else(older)? {
-            (at, Some(value)) => InternalValue::from_components(key.clone(), value.clone(), *at, ValueType::Value),
-            (at, None) => InternalValue::new_tombstone(key.clone(), *at),
-        })
+        let (at, value) = Some(&self.newest).filter(|(at, _)| *at < seqno).or_else(older)?;
+        Some(long_keys::entry(key.clone(), value.clone(), *at))
     }
 }
 

@@ -13,6 +13,7 @@ pub(super) mod file_list;
 mod flush;
 mod levels;
 mod links;
+mod long_keys;
 mod memtable;
 mod merge;
 mod snapshot;
@@ -25,7 +26,6 @@ pub(super) use snapshot::{Pairs, Snapshot};
 pub(super) use space::Urgency;
 
 use super::error::StoreError;
-use super::keys;
 use crate::io::free_bytes;
 use bytes::Bytes;
 use compaction_horizon::CompactionHorizon;
@@ -44,11 +44,6 @@ use table::{Table, TableDir};
 
 /// A raw key with its value.
 pub(super) type Pair = (Vec<u8>, Bytes);
-
-/// Maximum key length that the engine accepts.
-pub(super) const KEY_BYTES_MAX: usize = u16::MAX as usize;
-// lsm-tree panics on a longer key.
-const _: () = assert!(2 * keys::BOUND_BYTES_MAX + keys::EXTRA_BYTES <= KEY_BYTES_MAX);
 
 /// Free space that flushes and compactions leave for the log, which every write needs.
 pub(super) const RESERVE_BYTES: u64 = 16 << 20;
@@ -155,8 +150,7 @@ impl Engine {
         self.next_seqno.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Writes values and tombstones, which are invisible until [`Engine::publish`]. A key has 1 to [`KEY_BYTES_MAX`]
-    /// bytes.
+    /// Writes values and tombstones, which are invisible until [`Engine::publish`]. A key must not be empty.
     pub(super) fn write(&self, changes: impl IntoIterator<Item = (Vec<u8>, Option<Bytes>)>, seqno: u64) {
         let active = self.contents.lock().active.clone();
         active.extend(changes, seqno);

@@ -2,9 +2,11 @@
 
 use super::corruption;
 use super::file_list::ListedTable;
+use super::long_keys::{self, Encoder, is_long, is_marker};
 use super::merge::{Direction, Entries};
 use crate::state::error::StoreError;
 use lsm_tree::table::Writer;
+use lsm_tree::table::filter::standard_bloom::Builder;
 use lsm_tree::{Cache, Checksum, DescriptorTable, InternalValue, Slice};
 use std::collections::BTreeSet;
 use std::ops::{Bound, Deref};
@@ -15,6 +17,15 @@ use std::{fs, io};
 
 /// Maximum number of open table files per tree.
 const OPEN_MAX: usize = 512;
+
+/// The length from which a key is wide. A table keeps one key of each index partition in memory, and each wide key would
+/// fill a partition of the usual size. Many wide keys therefore get tables of their own, with larger partitions.
+const WIDE_KEY_BYTES: usize = 8 << 10;
+const WIDE_PARTITION_BYTES: u32 = 1 << 20;
+/// The size of the pairs after which a table ends at a key whose width differs from that of its first key.
+const MIXED_BYTES_MAX: u64 = 1 << 20;
+/// A table keeps its first and last key in memory, so it may grow to this multiple of a wide key.
+const WIDE_KEYS_MIN: u64 = 32;
 
 /// The first keys of all families but the first. A family is a range of keyspaces that are written and dropped in a
 /// similar pattern. The large ones are changes, current versions and old versions.
@@ -46,6 +57,8 @@ pub(super) type Table = Arc<TableFile>;
 /// An open table.
 pub(super) struct TableFile {
     inner: lsm_tree::Table,
+    /// The first and the last key. The metadata has only the stored form of a long key.
+    ends: [Slice; 2],
     /// The first damage that was found. Locating it reads the whole file.
     damage: OnceLock<String>,
     is_aged: AtomicBool,
@@ -61,11 +74,11 @@ impl Deref for TableFile {
 
 impl TableFile {
     pub(super) fn first_key(&self) -> &Slice {
-        self.metadata.key_range.min()
+        &self.ends[0]
     }
 
     pub(super) fn last_key(&self) -> &Slice {
-        self.metadata.key_range.max()
+        &self.ends[1]
     }
 
     /// Returns whether the whole index and filter stay in memory, instead of being read through the cache in parts.
@@ -87,9 +100,54 @@ impl TableFile {
         corruption::table_error(error, &self.path, self.checksum().into_u128(), &self.damage)
     }
 
+    fn invalid_key(&self) -> StoreError {
+        corruption::damaged(&self.path, "a long key is invalid")
+    }
+
+    /// Converts a stored entry. Returns `None` if readers must skip it.
+    fn decode(&self, stored: lsm_tree::Result<InternalValue>) -> Option<Result<InternalValue, StoreError>> {
+        match stored {
+            Ok(stored) if !is_long(&stored.key.user_key) => Some(Ok(stored)),
+            Ok(stored) if is_marker(&stored) => None,
+            Ok(stored) => Some(long_keys::decode(stored).ok_or_else(|| self.invalid_key())),
+            Err(error) => Some(Err(self.error(error))),
+        }
+    }
+
+    /// Counts the long keys with the prefix of `key` that precede it, and also returns its own entry, if any.
+    fn locate(&self, key: &[u8]) -> Result<(u32, Option<InternalValue>), StoreError> {
+        let mut own = None;
+        let ordinal = long_keys::search(|ordinal| {
+            let stored_key = long_keys::stored_key(key, ordinal);
+            let stored = self.get(&stored_key, u64::MAX, Builder::get_hash(&stored_key)).transpose();
+            let Some(entry) = stored.and_then(|stored| self.decode(stored)).transpose()? else { return Ok(false) };
+            let order = entry.key.user_key[..].cmp(key);
+            if order.is_eq() {
+                own = Some(entry);
+            }
+            Ok(order.is_lt())
+        })?;
+        Ok((ordinal, own))
+    }
+
     /// Returns the newest entry of a key. `hash` is the key's hash for the filter.
     pub(super) fn find(&self, key: &[u8], hash: u64) -> Result<Option<InternalValue>, StoreError> {
+        if is_long(key) {
+            return Ok(self.locate(key)?.1);
+        }
         self.get(key, u64::MAX, hash).map_err(|error| self.error(error))
+    }
+
+    /// Converts the start of a scan to a bound on the stored keys (SM-15).
+    fn stored_bound(&self, from: Bound<Slice>, direction: Direction) -> Result<Bound<Slice>, StoreError> {
+        let (key, is_included) = match &from {
+            Bound::Included(key) if is_long(key) => (key, true),
+            Bound::Excluded(key) if is_long(key) => (key, false),
+            _ => return Ok(from),
+        };
+        let ((before, own), is_forward) = (self.locate(key)?, direction == Direction::Forward);
+        let boundary = long_keys::stored_key(key, before + u32::from(own.is_some() && is_included != is_forward)).into();
+        Ok(if is_forward { Bound::Included(boundary) } else { Bound::Excluded(boundary) })
     }
 
     /// Reads entries through the cache, starting at `from`.
@@ -98,13 +156,17 @@ impl TableFile {
         from: Bound<Slice>,
         direction: Direction,
     ) -> impl Iterator<Item = Result<InternalValue, StoreError>> {
-        direction.walk(self.range(direction.bounds(from))).map(|entry| entry.map_err(|error| self.error(error)))
+        let mut entries = self.stored_bound(from, direction).map(|from| direction.walk(self.range(direction.bounds(from)))).map_err(Some);
+        std::iter::from_fn(move || match &mut entries {
+            Ok(entries) => entries.find_map(|stored| self.decode(stored)),
+            Err(error) => error.take().map(Err),
+        })
     }
 
     /// Reads all entries without the cache.
     pub(super) fn read_all(&self) -> Entries<'_> {
         match self.scan() {
-            Ok(entries) => Box::new(entries.map(|entry| entry.map_err(|error| self.error(error)))),
+            Ok(entries) => Box::new(entries.filter_map(|stored| self.decode(stored))),
             Err(error) => Box::new(std::iter::once(Err(self.error(error)))),
         }
     }
@@ -117,6 +179,32 @@ pub(super) struct Layout<'a> {
     pub(super) fences: Vec<Slice>,
     /// Decides from a table's first key and next fence whether its index stays in memory.
     pub(super) is_pinned: &'a dyn Fn(&Slice, Option<&Slice>) -> bool,
+}
+
+/// Decides when a table is full.
+struct Filling {
+    /// Whether the first key is wide.
+    is_wide: bool,
+    bytes: u64,
+    bytes_max: u64,
+    /// The size of the pairs that differ from the first one in the width of their key.
+    mixed_bytes: u64,
+}
+
+impl Filling {
+    fn new(first: &[u8], layout: &Layout<'_>) -> Filling {
+        Filling { is_wide: first.len() >= WIDE_KEY_BYTES, bytes: 0, bytes_max: layout.table_bytes, mixed_bytes: 0 }
+    }
+
+    /// Counts the next entry, or returns `false` if it belongs in the next table.
+    fn add(&mut self, InternalValue { key, value }: &InternalValue) -> bool {
+        let (bytes, is_wide) = (pair_bytes(&key.user_key, value), key.user_key.len() >= WIDE_KEY_BYTES);
+        let bytes_max = self.bytes_max.max(if is_wide { WIDE_KEYS_MIN * key.user_key.len() as u64 } else { 0 });
+        let mixed_bytes = if is_wide == self.is_wide { 0 } else { bytes };
+        let fits = self.bytes < bytes_max && (mixed_bytes == 0 || self.mixed_bytes < MIXED_BYTES_MAX);
+        (self.bytes, self.mixed_bytes) = (self.bytes + bytes, self.mixed_bytes + mixed_bytes);
+        fits
+    }
 }
 
 /// The directory with a tree's tables.
@@ -158,7 +246,15 @@ impl TableDir {
         if inner.id() != id {
             return Err(corruption::damaged(&path, "file is a copy of another table"));
         }
-        Ok(Arc::new(TableFile { inner, damage, is_aged: false.into() }))
+        let ends = [inner.metadata.key_range.min().clone(), inner.metadata.key_range.max().clone()];
+        let mut table = TableFile { inner, ends, damage, is_aged: false.into() };
+        for (at, direction) in [Direction::Forward, Direction::Backward].into_iter().enumerate() {
+            if is_long(&table.ends[at]) {
+                let end = table.seek(Bound::Unbounded, direction).next().unwrap_or_else(|| Err(table.invalid_key()))?;
+                table.ends[at] = end.key.user_key;
+            }
+        }
+        Ok(Arc::new(table))
     }
 
     /// Removes the tables that a crash has left behind.
@@ -183,15 +279,21 @@ impl TableDir {
             let failed = |error| corruption::store_error(error, &path);
             let mut write = || {
                 let mut writer = Writer::new(path.clone(), id, 0).map_err(failed)?;
-                if !(layout.is_pinned)(&first, fence) {
+                let (mut filling, mut encoder) = (Filling::new(&first, layout), Encoder::default());
+                if filling.is_wide || !(layout.is_pinned)(&first, fence) {
                     writer = writer.use_partitioned_index().use_partitioned_filter();
                 }
-                let mut bytes = 0;
+                if filling.is_wide {
+                    writer = writer.use_meta_partition_size(WIDE_PARTITION_BYTES);
+                }
                 while let Some(entry) =
-                    next.take_if(|it| bytes < layout.table_bytes && fence.is_none_or(|fence| it.key.user_key < *fence))
+                    next.take_if(|it| fence.is_none_or(|fence| it.key.user_key < *fence) && filling.add(it))
                 {
-                    bytes += pair_bytes(&entry.key.user_key, &entry.value);
-                    writer.write(entry).map_err(failed)?;
+                    let (stored, marker) = encoder.encode(entry);
+                    writer.write(stored).map_err(failed)?;
+                    if let Some(marker) = marker {
+                        writer.write(marker).map_err(failed)?;
+                    }
                     next = entries.next().transpose()?;
                 }
                 let (_, checksum) = writer.finish().map_err(failed)?.expect("the table has an entry");

@@ -1,5 +1,6 @@
 use super::flush::RUNS_MAX;
 use super::*;
+use crate::state::keys;
 use lsm_tree::{AbstractTree, SequenceNumberCounter};
 use mareedb_ipc::wire::Revision;
 use proptest::prelude::*;

@@ -40,10 +40,14 @@ pub(crate) struct Bookmarks {
     pub(crate) replay: Mutex<Option<(Position, Carried)>>,
 }
 
-/// Returns the key of the position after an interim change. It differs from all keys by its length, because the key
-/// itself stands for its last change.
-fn interim_position((number, _): Interim<'_>) -> Bytes {
-    [&number.to_be_bytes()[..], &[0; KEY_BYTES_MAX]].concat().into()
+/// Returns what stands for a change in a position if its key cannot. An interim change shares its key with a later
+/// one, and a page has no room for another copy of a long key. The result is longer than any key that stands for itself.
+fn position_token(key: &[u8], interim: Option<Interim<'_>>) -> Option<Bytes> {
+    let padded = |start: &[u8]| Bytes::from([start, &[0; KEY_BYTES_MAX]].concat());
+    match interim {
+        Some((number, _)) => Some(padded(&number.to_be_bytes())),
+        None => (key.len() > KEY_BYTES_MAX).then(|| padded(&mareedb_trust::hash::sha256(&[key]))),
+    }
 }
 
 /// A page of changes under construction.
@@ -109,8 +113,11 @@ impl PageBuilder<'_> {
             after.is_before(revision, key)
         };
         if !is_new {
+            // A gateway that divides a page names the last change by its key, however long that is.
             self.is_past_key = revision == after.revision
-                && after.key.as_deref() == interim.map(interim_position).as_deref().or(Some(key));
+                && after.key.as_ref().is_some_and(|last| {
+                    (interim.is_none() && last == key) || position_token(key, interim).as_ref() == Some(last)
+                });
             return Ok(ControlFlow::Continue(()));
         }
         if revision > self.request.until {
@@ -143,7 +150,7 @@ impl PageBuilder<'_> {
                 _ => self.page.previous_omitted = change.item.is_some() && change.previous.take().is_some(),
             }
         }
-        self.last_key = interim.map_or_else(|| change.key.clone(), interim_position);
+        self.last_key = position_token(key, interim).unwrap_or_else(|| change.key.clone());
         self.page.changes.push(change);
         Ok(ControlFlow::Continue(()))
     }

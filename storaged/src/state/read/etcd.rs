@@ -4,6 +4,7 @@ use super::counts::{BUCKET_KEYS, KeyCounts};
 use super::query::View;
 use super::range::{self, ReadPoint, Versions};
 use crate::state::error::StoreError;
+use crate::state::keys::KEY_BYTES_MAX;
 use bytes::Bytes;
 use mareedb_ipc::wire::selector::item_bytes;
 use mareedb_ipc::wire::stable::etcd::{Page, ScanPage, ScanQuery};
@@ -39,13 +40,13 @@ pub(crate) fn page(
             let (item, length) = stored.load(&view.pin, request.keys_only)?;
             (scanned, bytes) = (scanned + stored.loaded_bytes(), bytes + item_bytes(&item));
             if bytes > scan.bytes_max as usize || page.count > 0 && (bytes > bytes_max || scanned > SCAN_BYTES_MAX) {
-                page.next = Some(stored.key);
+                page.next = Some(next_start(stored.key, &page, &span.start));
                 break;
             }
             page.items.push(item);
             value_bytes.extend(request.keys_only.then(|| u32::try_from(length).unwrap_or(u32::MAX)));
         } else if !request.counts {
-            page.next = Some(stored.key);
+            page.next = Some(next_start(stored.key, &page, &span.start));
             break;
         } else if keys.is_empty() {
             let (rest, next) = count(view, stored.key, &span.end, at, counts)?;
@@ -55,6 +56,17 @@ pub(crate) fn page(
         page.count += 1;
     }
     Ok(Ok(ScanPage { page, value_bytes }))
+}
+
+/// Returns where the page after `page` starts, given its first key. The gateway holds that while it waits, so a long
+/// key is cut after the byte that distinguishes it from what precedes it.
+fn next_start(key: Bytes, page: &Page, start: &Bytes) -> Bytes {
+    if key.len() <= KEY_BYTES_MAX {
+        return key;
+    }
+    let before = page.items.last().map_or(start, |item| &item.key);
+    let shared = key.iter().zip(before.iter()).take_while(|(own, other)| own == other).count();
+    Bytes::copy_from_slice(&key[..key.len().min(shared + 1)])
 }
 
 /// Counts the keys of `[start, end)`. If that takes too long, also returns the first key that was not counted.

@@ -3,7 +3,7 @@
 use super::Replica;
 use crate::state::apply::{elections, expiry};
 use crate::state::error::StoreError;
-use crate::state::keys::{BOUND_BYTES_MAX, KEY_BYTES_MAX};
+use crate::state::keys::{BOUND_BYTES_MAX, ETCD_BOUND_BYTES_MAX, KEY_BYTES_MAX};
 use crate::state::read::etcd;
 use crate::state::read::query::{self, Limits, View};
 use crate::state::read::range::{self, ReadPoint};
@@ -54,7 +54,7 @@ impl Replica {
     ) -> Result<Result<ScanPage, ReadError>, StoreError> {
         let span = &request.page.span;
         let mut keys = request.keys.iter().chain([&span.start, &span.end]);
-        if let Err(rejection) = keys.try_for_each(|key| check_length(key.len(), BOUND_BYTES_MAX)) {
+        if let Err(rejection) = keys.try_for_each(|key| check_length(key.len(), ETCD_BOUND_BYTES_MAX)) {
             return Ok(Err(rejection));
         }
         if request.is_continued {
@@ -136,7 +136,7 @@ impl Replica {
     }
 }
 
-/// Rejects keys and bounds that are long enough to make the engine panic.
+/// Rejects keys and bounds that no native key needs.
 fn check_lengths(query: &Query) -> Result<(), ReadError> {
     let (bytes, max) = match query {
         Query::Get { key, .. } => (key.len(), KEY_BYTES_MAX),

@@ -2,7 +2,7 @@
 //! and for seals.
 
 use crate::state::chain::TilesCheck;
-use crate::state::engine;
+use crate::state::keys;
 use crate::state::records::{self, StateRecord, VersionRef, digest};
 use mareedb_ipc::wire::stable::log::KeyRange;
 
@@ -22,7 +22,7 @@ impl Totals {
     /// # Errors
     /// Returns a description of the problem if the pair is invalid.
     pub(crate) fn add(&mut self, key: &[u8], value: &[u8], range: &KeyRange) -> Result<(), String> {
-        if key.len() > engine::KEY_BYTES_MAX || !records::is_valid_record(key, value) {
+        if key.len() > keys::TREE_KEY_BYTES_MAX || !records::is_valid_record(key, value) {
             return Err("a key-value pair is not a valid record".into());
         }
         match key[0] {

@@ -11,7 +11,7 @@ use super::Store;
 use super::snapshot::OpenSnapshot;
 use crate::state::apply::expiry;
 use crate::state::error::StoreError;
-use crate::state::keys::{self, BOUND_BYTES_MAX};
+use crate::state::keys;
 use crate::state::read::query::View;
 use crate::state::read::range::{self, ReadPoint};
 use crate::state::records::{self, IdempotencyRecord, Lease, StateRecord};
@@ -226,7 +226,7 @@ impl Store {
         cursor: &[u8],
         bytes_max: usize,
     ) -> Result<Result<LocalQueryResponse, LocalQueryError>, StoreError> {
-        if let Err(rejection) = check_length(cursor.len(), BOUND_BYTES_MAX) {
+        if let Err(rejection) = check_length(cursor.len(), keys::bound_bytes_max(replica.group.is_etcd())) {
             return Ok(Err(rejection.into()));
         }
         let snapshot = self.use_snapshot(point.pin).ok();

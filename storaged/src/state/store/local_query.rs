@@ -5,7 +5,7 @@ use super::Store;
 use super::lease_queries::{ITEM_OVERHEAD_BYTES, ending_leases, lease, lease_items, lease_keys, leases, shared_lease};
 use super::split::expiry_across;
 use crate::state::error::StoreError;
-use crate::state::keys::KEY_BYTES_MAX;
+use crate::state::keys::{KEY_BYTES_MAX, bound_bytes_max};
 use crate::state::read::changes;
 use crate::state::read::query::View;
 use crate::state::replica::{Replica, check_length};
@@ -114,7 +114,7 @@ impl Store {
                     .map(LocalQueryResponse::Changes)
                     .map_err(LocalQueryError::from)
             }
-            LocalQueryKind::Versions { key, before, limit } => match check_length(key.len(), KEY_BYTES_MAX) {
+            LocalQueryKind::Versions { key, before, limit } => match check_length(key.len(), bound_bytes_max(replica.group.is_etcd()) - 1) {
                 Ok(()) => {
                     let (versions, more) = changes::key_history(&view, key, *before, *limit as usize, bytes_max)?;
                     Ok(LocalQueryResponse::Versions(versions, more))
@@ -127,7 +127,7 @@ impl Store {
                 (*limit as usize).min(bytes_max / (ITEM_OVERHEAD_BYTES + mareedb_config::bounds::USER_BYTES_MAX)),
             )?),
             LocalQueryKind::LeaseKeys { lease, limit } => Ok(lease_keys(&view, *lease, *limit as usize, bytes_max)?),
-            LocalQueryKind::LeaseItems { lease, from } => match check_length(from.len(), KEY_BYTES_MAX + 1) {
+            LocalQueryKind::LeaseItems { lease, from } => match check_length(from.len(), bound_bytes_max(replica.group.is_etcd())) {
                 Ok(()) => Ok(lease_items(&view, *lease, from, bytes_max)?),
                 Err(rejection) => Err(rejection.into()),
             },

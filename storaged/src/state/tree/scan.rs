@@ -4,6 +4,7 @@
 use super::{Pin, deleted_ranges};
 use crate::state::engine::{Pair, Pairs};
 use crate::state::error::StoreError;
+use crate::state::keys::is_long_tree_key;
 use mareedb_ipc::world::now;
 use nix::time::{ClockId, clock_gettime};
 use std::ops::Bound;
@@ -80,7 +81,7 @@ impl CurrentRange<'_> {
             return;
         };
         let cost = stopwatch.lap();
-        if cost >= deleted_ranges::GAP_COST_MIN {
+        if cost >= deleted_ranges::GAP_COST_MIN && !is_long_tree_key(&self.empty_from) && !is_long_tree_key(to) {
             let mut gaps = self.pin.tree.gaps.lock();
             gaps.add(scan, self.pin.seqno(), (&self.empty_from, to), cost);
         }

@@ -19,7 +19,8 @@ pub(super) fn usable(batch: &Batch, id: u64, restriction: Option<&Restriction>) 
     let lease = expiry::live_lease(batch, id)?.ok_or(Rejection::LeaseNotFound)?;
     planted!(EtcdLeasesShared => return Ok(lease));
     if let Some(Restriction { user, prefixes }) = restriction {
-        let has_other_owner = !lease.user.is_empty() && lease.user != *user;
+        // From format level 5, only the keys of a lease decide, as in etcd.
+        let has_other_owner = !batch.state.is_scaled_etcd() && !lease.user.is_empty() && lease.user != *user;
         if has_other_owner || has_key_outside(batch, id, prefixes)? {
             return Err(Rejection::LeaseForbidden.into());
         }
@@ -42,7 +43,7 @@ fn has_key_outside(batch: &Batch, id: u64, prefixes: &[Bytes]) -> Result<bool, S
 }
 
 pub(super) fn grant(batch: &mut Batch, id: u64, ttl_ms: u64, context: &ApplyContext) -> Result<EtcdResult, Failure> {
-    if let Some(reason) = validation::invalid_ttl(ttl_ms) {
+    if let Some(reason) = validation::invalid_etcd_ttl(&batch.state, ttl_ms) {
         return Err(Abort::invalid(reason).into());
     }
     // The id of an expired lease stays in use until its last key is deleted.

@@ -13,7 +13,7 @@ use crate::state::apply::txn::{Abort, validation};
 use crate::state::apply::write::{self, Cause};
 use crate::state::apply::{ApplyContext, bulk_delete};
 use crate::state::error::StoreError;
-use crate::state::keys::{self, BOUND_BYTES_MAX};
+use crate::state::keys;
 use crate::state::read::stored::Stored;
 use bytes::Bytes;
 use mareedb_config::bounds::OUTCOME_BYTES_MAX;
@@ -128,7 +128,7 @@ fn get(batch: &Batch, key: &[u8]) -> Result<Option<Item>, StoreError> {
 
 /// Visits the versions of a span until `visit` returns `false`. Keys that a bulk delete will remove count as deleted.
 fn scan(batch: &Batch, span: &Span, mut visit: impl FnMut(Stored) -> Result<bool, Failure>) -> Result<(), Failure> {
-    if span.start.len().max(span.end.len()) > BOUND_BYTES_MAX {
+    if span.start.len().max(span.end.len()) > keys::bound_bytes_max(batch.state.is_scaled_etcd()) {
         return Err(Rejection::TooLarge.into());
     }
     let mut result = Ok(true);
@@ -188,7 +188,7 @@ fn check<'a>(
     let is_transaction = steps.len() > 1;
     for step in steps.clone() {
         let Step::Put { key, value, lease, .. } = step else { continue };
-        if let Some(reason) = validation::invalid_sizes(key.len(), value.as_ref().map_or(0, Bytes::len)) {
+        if let Some(reason) = validation::invalid_sizes_in(&batch.state, key.len(), value.as_ref().map_or(0, Bytes::len)) {
             return Err(Abort::invalid(reason).into());
         }
         if is_transaction && (value.is_none() || lease.is_none()) && get(batch, key)?.is_none() {
@@ -315,13 +315,13 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -
         Ok(bytes as u64)
     };
     let mut next = Some(span.start.clone());
-    'keys: while let Some(start) = next {
+    'keys: while let Some(start) = next.take() {
         let mut found = Vec::new();
         scan(batch, &Span { start, end: span.end.clone() }, |stored| {
+            next = (found.len() + 1 == DELETE_BATCH_SIZE || keys::is_long_tree_key(&stored.key)).then(|| stored.key.clone());
             found.push(stored);
-            Ok(found.len() < DELETE_BATCH_SIZE)
+            Ok(next.is_none())
         })?;
-        next = found.get(DELETE_BATCH_SIZE - 1).map(|last| last.key.clone());
         for stored in found {
             if budget.is_scaled && batch.written.is_large() {
                 let rest = Span { start: stored.key, end: span.end.clone() };

@@ -6,7 +6,8 @@
 //! The messages are stored in outcomes, so all replicas must produce exactly the same text.
 
 use crate::state::keys::KEY_BYTES_MAX;
-use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, USER_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::state::records::StateRecord;
+use mareedb_config::bounds::{ETCD_KEY_BYTES_MAX, ETCD_TTL_MS_MAX, ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, USER_BYTES_MAX, VALUE_BYTES_MAX};
 use mareedb_ipc::wire::stable::command::{CompareTarget, Op, Txn};
 use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::partition::BOUNDARY_BYTES_MAX;
@@ -22,6 +23,12 @@ pub(crate) const WRITTEN_TWICE: &str = "a key is written twice";
 pub(crate) fn invalid_ttl(ttl_ms: u64) -> Option<String> {
     let is_valid = (TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms);
     (!is_valid).then(|| format!("a TTL of {ttl_ms} ms, {TTL_MS_MIN} to {TTL_MS_MAX}"))
+}
+
+/// Like [`invalid_ttl`], but allows as much as etcd in its key space from format level 5.
+pub(crate) fn invalid_etcd_ttl(state: &StateRecord, ttl_ms: u64) -> Option<String> {
+    let is_long = state.is_scaled_etcd() && (TTL_MS_MAX..=ETCD_TTL_MS_MAX).contains(&ttl_ms);
+    if is_long { None } else { invalid_ttl(ttl_ms) }
 }
 
 pub(crate) fn invalid_user(user: &str) -> Option<String> {
@@ -45,8 +52,17 @@ pub(crate) fn invalid_on_expiry(put: &OnExpiry) -> Option<String> {
 }
 
 pub(crate) fn invalid_sizes(key: usize, value: usize) -> Option<String> {
-    if key == 0 || key > KEY_BYTES_MAX {
-        return Some(format!("a key of {key} bytes, 1 to {KEY_BYTES_MAX}"));
+    invalid_sizes_within(KEY_BYTES_MAX, key, value)
+}
+
+/// Like [`invalid_sizes`], but allows long keys in the etcd key space from format level 5.
+pub(crate) fn invalid_sizes_in(state: &StateRecord, key: usize, value: usize) -> Option<String> {
+    invalid_sizes_within(if state.is_scaled_etcd() { ETCD_KEY_BYTES_MAX } else { KEY_BYTES_MAX }, key, value)
+}
+
+fn invalid_sizes_within(key_bytes_max: usize, key: usize, value: usize) -> Option<String> {
+    if key == 0 || key > key_bytes_max {
+        return Some(format!("a key of {key} bytes, 1 to {key_bytes_max}"));
     }
     (value > VALUE_BYTES_MAX).then(|| format!("a value of {value} bytes, at most {VALUE_BYTES_MAX}"))
 }

@@ -17,6 +17,8 @@ use std::ops::Bound;
 
 /// Approximate number of superseded versions removed per round.
 const GC_BATCH_SIZE: usize = 4096;
+/// Approximate size of their keys.
+const GC_BATCH_BYTES: usize = 4 << 20;
 /// A flush is triggered when making the horizon durable would allow this many bytes of files to be dropped.
 const FLUSH_BYTES: u64 = 16 << 20;
 
@@ -124,15 +126,17 @@ impl Replica {
 
 /// Returns one round of the garbage pairs in `[from, end)`, and the key reached.
 pub(crate) fn garbage(pin: &Pin, from: &[u8], end: &[u8]) -> Result<(Vec<Garbage>, Vec<u8>), StoreError> {
-    let mut found: Vec<Garbage> = Vec::new();
+    let (mut found, mut bytes) = (Vec::<Garbage>::new(), 0);
     for pair in pin.range(Bound::Included(from.to_vec()), Bound::Excluded(end.to_vec())) {
         let (key, value) = pair?;
         // A deletion must be removed together with the version that it hides, or that version would reappear (SM-6).
         // Their garbage keys differ only in the final revision.
         let shared = &key[..key.len().saturating_sub(size_of::<Revision>())];
-        if found.len() >= GC_BATCH_SIZE && found.last().is_some_and(|last| !last.key.starts_with(shared)) {
+        let is_full = found.len() >= GC_BATCH_SIZE || bytes >= GC_BATCH_BYTES;
+        if is_full && found.last().is_some_and(|last| !last.key.starts_with(shared)) {
             return Ok((found, key));
         }
+        bytes += key.len();
         found.push(Garbage { key, is_large: value == records::LARGE });
     }
     Ok((found, end.to_vec()))

@@ -6,20 +6,22 @@
 //! Each chunk is checked for key order, key range and valid records. After the last chunk, the digest, size, counts and
 //! chain are verified against the state record.
 
+mod cursors;
 pub(super) mod rebuild;
 mod received;
 mod sealed;
 
 use super::{Store, tree_dir};
 use crate::state::error::StoreError;
+use crate::state::keys;
 use crate::state::manifest::ListedReplica;
 use crate::state::records::chunk::chunk;
 use crate::state::records::{self, StateRecord};
 use crate::state::replica::Replica;
 use crate::state::seal::totals::Totals;
 use crate::state::tree::{Changes, Pin, Tree};
-use crate::state::{engine, keys};
 use bytes::Bytes;
+use cursors::Cursors;
 use mareedb_ipc::wire::stable::command::Rules;
 use mareedb_ipc::wire::stable::log::{KeyRange, SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::stable::tamperlock::IntegrityStatus;
@@ -52,6 +54,7 @@ pub(super) struct OpenSnapshot {
     /// The snapshot's state record.
     pub(super) record: StateRecord,
     pub(super) last_used: Mutex<Instant>,
+    cursors: Cursors,
 }
 
 /// The reason for receiving a snapshot. A group can have one transfer in progress per purpose.
@@ -240,6 +243,7 @@ impl Store {
             replica,
             record: state.clone(),
             last_used: Mutex::new(now()),
+            cursors: Cursors::default(),
         });
         self.0.open_snapshots.lock().insert(id, snapshot);
         Ok((id, state.meta))
@@ -259,15 +263,12 @@ impl Store {
     /// # Errors
     /// Returns an error if the snapshot is not open, its replica is in quarantine, or disk I/O fails.
     pub fn read_snapshot(&self, id: RandomId, cursor: &[u8], max_bytes: u32) -> Result<SnapshotChunk, StoreError> {
-        if cursor.len() > engine::KEY_BYTES_MAX {
-            return Err(StoreError::Rejected("the snapshot cursor is too long".into()));
-        }
         let snapshot = self.use_snapshot(id)?;
         let replica = &snapshot.replica;
-        let from = Bound::Included(cursor.to_vec());
+        let from = snapshot.cursors.key(cursor)?;
         let pairs: Box<dyn Iterator<Item = _>> = match snapshot.hashing {
-            Some(_) => Box::new(sealed::pairs(&snapshot.state, cursor)),
-            None => Box::new(snapshot.state.range(from, Bound::Unbounded)),
+            Some(_) => Box::new(sealed::pairs(&snapshot.state, &from)),
+            None => Box::new(snapshot.state.range(Bound::Included(from.clone()), Bound::Unbounded)),
         };
         let read = self.quarantine_on_damage(replica, chunk(pairs, max_bytes as usize));
         let (pairs, next) = self.record_damage(read)?;
@@ -277,7 +278,7 @@ impl Store {
             entries.push((Bytes::from_static(keys::LEVEL), level.into()));
         }
         entries.extend(pairs.into_iter().map(|(key, value)| (key.into(), value)));
-        Ok(SnapshotChunk { entries, next: next.map(Bytes::from) })
+        Ok(SnapshotChunk { entries, next: next.map(|key| snapshot.cursors.cursor(key)) })
     }
 
     /// Closes an outgoing snapshot, or discards an incoming one.

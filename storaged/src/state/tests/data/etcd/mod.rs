@@ -1,5 +1,6 @@
 //! Tests the rules of the etcd key space that depend on storage. `tests/system/etcd/` compares responses with etcd's.
 
+mod long_keys;
 mod scale;
 
 use super::*;
@@ -254,6 +255,11 @@ fn a_reused_lease_id_belongs_to_its_new_owner() {
     assert_eq!(uses(only(&["a/", "b/"])).map(|request| space.request("ann", request)), [Ok(3), Ok(3), Ok(4)]);
     space.request("bob", EtcdRequest::Grant { lease: 7, ttl_ms: 2_000 }).unwrap();
     assert_eq!(uses(only(&["a/", "b/"])).map(|request| space.request("ann", request)), forbidden);
+    // From level 5, only the keys of the lease decide.
+    space.apply(0, &Command::Raise { level: SCALE_LEVEL });
+    space.steps([set("b/1", 7)]).unwrap();
+    assert_eq!(uses(only(&["a/"])).map(|request| space.request("ann", request)), forbidden);
+    assert_eq!(uses(only(&["a/", "b/"])).map(|request| space.request("ann", request)), [Ok(6), Ok(6), Ok(7)]);
 }
 
 #[test]

@@ -34,27 +34,27 @@ fn range(span: Span) -> Step {
     }))
 }
 
-fn op(steps: impl IntoIterator<Item = Step>) -> Op {
+pub(super) fn op(steps: impl IntoIterator<Item = Step>) -> Op {
     Op::Etcd(Box::new(EtcdRequest::Steps { steps: steps.into_iter().collect(), restriction: None }))
 }
 
-fn scan(span: Span, revision: u64, limit: u64, keys_only: bool) -> ScanQuery {
+pub(super) fn scan(span: Span, revision: u64, limit: u64, keys_only: bool) -> ScanQuery {
     let page = PageQuery { span, revision: Some(Revision(revision)), limit, keys_only, counts: true };
     ScanQuery { page, keys: Vec::new(), bytes_max: u32::MAX, is_continued: false }
 }
 
 impl Space {
-    fn at_level(level: u32) -> Space {
+    pub(super) fn at_level(level: u32) -> Space {
         let mut space = Space::new();
         space.apply(0, &Command::Raise { level });
         space
     }
 
-    fn revision(&self) -> u64 {
+    pub(super) fn revision(&self) -> u64 {
         self.store.newest_revision(ETCD_GROUP).unwrap().0
     }
 
-    fn scan(&self, query: ScanQuery) -> Option<ScanPage> {
+    pub(super) fn scan(&self, query: ScanQuery) -> Option<ScanPage> {
         let LocalQueryResponse::EtcdScan(page) = self.query(LocalQueryKind::EtcdScan(query))? else { panic!() };
         Some(page)
     }
@@ -69,7 +69,7 @@ impl Space {
     }
 
     /// Reads all changes after a revision, in pages of about three.
-    fn changes(&self, after: u64) -> Vec<Change> {
+    pub(super) fn changes(&self, after: u64) -> Vec<Change> {
         let (mut after, mut found) = (Position::after(Revision(after)), Vec::new());
         while after.last_complete_revision().0 < self.revision() {
             let detail = Detail::Items { values: true, previous: true };
@@ -90,7 +90,7 @@ impl Space {
 }
 
 /// Returns a seeded generator of numbers below its argument.
-fn random(mut seed: u64) -> impl FnMut(u64) -> u64 {
+pub(super) fn random(mut seed: u64) -> impl FnMut(u64) -> u64 {
     move |below| {
         seed = xxhash_rust::xxh3::xxh3_64(&seed.to_le_bytes());
         seed % below
@@ -112,7 +112,7 @@ fn without_overlaps(steps: Vec<Step>) -> Op {
     op(steps.iter().filter(|step| !matches!(step, Step::Put { key, .. } if is_deleted(&key[..]))).cloned())
 }
 
-const GRANT: EtcdRequest = EtcdRequest::Grant { lease: 1, ttl_ms: 2_000 };
+pub(super) const GRANT: EtcdRequest = EtcdRequest::Grant { lease: 1, ttl_ms: 2_000 };
 
 /// DET-1: level 4 deletes every key at once, so it is the reference for outcomes, pairs and leaves.
 #[test]
@@ -182,7 +182,7 @@ fn counts_lists_and_events_agree_at_every_revision() {
 }
 
 /// Executes a step on a map as etcd does, and returns the items that it reads, replaces or deletes.
-fn model_step(keys: &mut BTreeMap<Bytes, Item>, step: &Step, revision: Revision) -> Vec<Item> {
+pub(super) fn model_step(keys: &mut BTreeMap<Bytes, Item>, step: &Step, revision: Revision) -> Vec<Item> {
     match step {
         Step::Range(selection) => keys.values().filter(|item| selection.span.contains(&item.key)).cloned().collect(),
         Step::Delete { span, .. } => keys.extract_if(.., |key, _| span.contains(key)).map(|(_, item)| item).collect(),

@@ -1,0 +1,202 @@
+//! Stores keys that are too long for lsm-tree, whose limit is 65,535 bytes (ADR 65). Only tables use this form.
+//!
+//! A long key is stored as its first [`PREFIX_BYTES`] and an ordinal, and the rest of the key precedes its value. The
+//! ordinal is the key's position among the table's long keys with that prefix.
+//!
+//! Invariant SM-15: a table's stored keys have the same order as its whole keys. This holds because a table is written
+//! once, in key order.
+
+use crate::state::error::StoreError;
+use crate::state::keys;
+use lsm_tree::{InternalValue, Slice, ValueType};
+use mareedb_planted::planted;
+
+/// The length up to which a key is stored as it is.
+const PREFIX_BYTES: usize = 65_000;
+/// The length of a stored long key.
+const STORED_BYTES: usize = PREFIX_BYTES + size_of::<u32>();
+const _: () = assert!(STORED_BYTES < u16::MAX as usize, "lsm-tree panics on a longer key, and a marker has another byte");
+const _: () =
+    assert!(2 * keys::BOUND_BYTES_MAX + keys::EXTRA_BYTES <= PREFIX_BYTES, "released formats have no long keys");
+
+pub(super) fn is_long(key: &[u8]) -> bool {
+    key.len() > PREFIX_BYTES
+}
+
+/// Creates a value, or a tombstone for `None`. lsm-tree's constructors would reject a long key.
+pub(super) fn entry(key: Slice, value: Option<Slice>, seqno: u64) -> InternalValue {
+    let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
+    let mut entry = InternalValue::from_components([0_u8], value.unwrap_or_else(Slice::empty), seqno, kind);
+    entry.key.user_key = key;
+    entry
+}
+
+/// Returns the stored key of the long key that has this ordinal and the same prefix as `key`.
+pub(super) fn stored_key(key: &[u8], ordinal: u32) -> Vec<u8> {
+    [&key[..PREFIX_BYTES], &ordinal.to_be_bytes()].concat()
+}
+
+/// Returns the first ordinal for which `is_before` does not hold. Keys rarely share a prefix, so the search starts at 0.
+pub(super) fn search(mut is_before: impl FnMut(u32) -> Result<bool, StoreError>) -> Result<u32, StoreError> {
+    let (mut low, mut high) = (0_u32, None);
+    while high != Some(low) {
+        let probe = high.map_or(low.saturating_mul(2), |high: u32| low.midpoint(high));
+        if is_before(probe)? {
+            low = probe + 1;
+        } else {
+            high = Some(probe);
+        }
+    }
+    Ok(low)
+}
+
+/// Converts the entries of one table to their stored form.
+#[derive(Default)]
+pub(super) struct Encoder {
+    /// The last long key and its ordinal.
+    last: Option<(Slice, u32)>,
+    has_marker: bool,
+}
+
+impl Encoder {
+    /// Returns the stored form of the next entry, and a marker that must follow it.
+    ///
+    /// A tombstone of lsm-tree has no value, so that of a long key is stored as a value. The marker is a real tombstone,
+    /// without which the table's metadata might report none, and the table might be dropped whole.
+    pub(super) fn encode(&mut self, whole: InternalValue) -> (InternalValue, Option<InternalValue>) {
+        let (key, seqno, is_tombstone) = (&whole.key.user_key, whole.key.seqno, whole.key.is_tombstone());
+        let Some((prefix, rest)) = key.split_at_checked(PREFIX_BYTES).filter(|_| is_long(key)) else {
+            return (whole, None);
+        };
+        let ordinal = self.last.as_ref().filter(|(last, _)| last.starts_with(prefix)).map_or(0, |(_, last)| last + 1);
+        planted!(LongKeysUnordered => let ordinal = 2 * ordinal);
+        self.last = Some((key.clone(), ordinal));
+        let rest_bytes = u32::try_from(rest.len()).expect("a key has at most a few MiB").to_le_bytes();
+        let (stored, kind) = (stored_key(key, ordinal), [u8::from(is_tombstone)]);
+        let value = [&kind[..], &rest_bytes[..], rest, &whole.value[..]].concat();
+        let needs_marker = is_tombstone && !std::mem::replace(&mut self.has_marker, true);
+        let marker = needs_marker.then(|| entry([&stored[..], &[0]].concat().into(), None, seqno));
+        (entry(stored.into(), Some(value.into()), seqno), marker)
+    }
+}
+
+/// Returns whether a stored entry is a marker, which readers skip.
+pub(super) fn is_marker(stored: &InternalValue) -> bool {
+    stored.key.user_key.len() == STORED_BYTES + 1
+}
+
+/// Converts a stored entry back, or returns `None` if it is invalid.
+pub(super) fn decode(stored: InternalValue) -> Option<InternalValue> {
+    let key = &stored.key.user_key;
+    if !is_long(key) {
+        return Some(stored);
+    }
+    let (&[is_tombstone @ (0 | 1), rest_bytes @ ..], body) = stored.value.split_first_chunk::<5>()? else {
+        return None;
+    };
+    let (rest, value) = body.split_at_checked(u32::from_le_bytes(rest_bytes) as usize)?;
+    // The value is copied, so that it does not keep the large block in memory.
+    let (whole, value) = (Slice::from([&key[..PREFIX_BYTES], rest].concat()), (is_tombstone == 0).then(|| Slice::from(value)));
+    (key.len() == STORED_BYTES && !rest.is_empty()).then(|| entry(whole, value, stored.key.seqno))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Engine;
+    use super::super::compaction_horizon::CompactionHorizon;
+    use super::*;
+    use bytes::Bytes;
+    use mareedb_planted::{Fault, plant};
+    use proptest::prelude::*;
+    use std::collections::BTreeMap;
+    use std::ops::Bound::{Excluded, Included, Unbounded};
+    use std::sync::Arc;
+
+    fn key(prefix: u8, rest: &[u8]) -> Vec<u8> {
+        [&[b'h'; PREFIX_BYTES - 1][..], &[prefix], rest].concat()
+    }
+
+    /// Returns keys and bounds in ascending order. Some have the length of a stored key or of a marker.
+    fn sorted_keys() -> Vec<Vec<u8>> {
+        let rests: [&[u8]; 8] = [b"", b"\0", b"\0\0\0\0", b"\0\0\0\0\0", b"\0\0\0\x01", b"a", &[b'a'; 9_000], b"\xff"];
+        let long = [1, 2].into_iter().flat_map(|prefix| rests.map(|rest| key(prefix, rest)));
+        std::iter::once(b"h".to_vec()).chain(long).chain([b"hz".to_vec()]).collect()
+    }
+
+    fn write_table(engine: &Engine, changes: Vec<(Vec<u8>, Option<Bytes>)>) {
+        let seqno = engine.allocate_seqno();
+        engine.write(changes, seqno);
+        engine.publish(seqno);
+        engine.seal();
+        engine.flush(CompactionHorizon::default()).unwrap();
+    }
+
+    /// SM-15
+    #[test]
+    fn tables_with_long_keys_match_a_map() {
+        let (dir, keys, mut map) = (tempfile::tempdir().unwrap(), sorted_keys(), BTreeMap::new());
+        let open = || Engine::open(dir.path(), Arc::new(lsm_tree::Cache::with_capacity_bytes(32 << 20))).unwrap();
+        let index = |key: Vec<u8>| keys.binary_search(&key).unwrap();
+        for round in 1..=5_usize {
+            let value = |at: usize| (!(at + round).is_multiple_of(3)).then(|| Bytes::from(format!("{at}/{round}")));
+            let changes: Vec<_> = (round / 2..keys.len()).step_by(round).map(|at| (at, value(at))).collect();
+            write_table(&open(), changes.iter().map(|(at, value)| (keys[*at].clone(), value.clone())).collect());
+            map.extend(changes);
+            let engine = open();
+            while round == 4 && engine.compact().unwrap() {}
+            let snapshot = engine.snapshot();
+            let live = |range: std::ops::Range<usize>| map.range(range).filter_map(|(at, it)| it.as_ref().and(Some(*at)));
+            for (at, key) in keys.iter().enumerate() {
+                assert_eq!(snapshot.get(key).unwrap(), map[&at], "round {round}, key {at}");
+                for (bound, extra) in [(Included(key.clone()), 1), (Excluded(key.clone()), 0)] {
+                    let after = snapshot.range(bound.clone(), Unbounded).map(|pair| index(pair.unwrap().0));
+                    assert!(after.take(3).eq(live(at + 1 - extra..keys.len()).take(3)), "round {round}, key {at}");
+                    let before = snapshot.range_backwards(Vec::new(), bound).map(|pair| index(pair.unwrap().0));
+                    assert!(before.take(3).eq(live(0..at + extra).rev().take(3)), "round {round}, key {at}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn the_model_detects_a_planted_fault() {
+        plant(Some(Fault::LongKeysUnordered));
+        assert!(std::panic::catch_unwind(tables_with_long_keys_match_a_map).is_err());
+    }
+
+    #[test]
+    fn a_table_with_tombstones_of_long_keys_is_not_dropped_as_expired_history() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Engine::open(dir.path(), Arc::new(lsm_tree::Cache::with_capacity_bytes(1 << 20))).unwrap();
+        write_table(&engine, vec![(b"d".to_vec(), Some("".into())), (key(1, b"a"), Some("old".into()))]);
+        write_table(&engine, vec![(key(1, b"a"), None)]);
+        engine.set_horizon(CompactionHorizon { seqno: u64::MAX, ..CompactionHorizon::default() });
+        while engine.compact().unwrap() {}
+        assert_eq!(engine.snapshot().get(&key(1, b"a")).unwrap(), None);
+    }
+
+    #[test]
+    fn the_stored_form_is_frozen() {
+        let mut encoder = Encoder::default();
+        let mut encode = |key: Vec<u8>, value: Option<&str>| {
+            let (stored, marker) = encoder.encode(entry(key.into(), value.map(Slice::from), 7));
+            let end = |it: &InternalValue| it.key.user_key[PREFIX_BYTES - 1..].to_vec();
+            (end(&stored), stored.value.to_vec(), marker.as_ref().map(end))
+        };
+        assert_eq!(encode(key(1, b""), Some("v")), (vec![1], b"v".to_vec(), None));
+        assert_eq!(encode(key(1, b"ab"), Some("v")), (vec![1, 0, 0, 0, 0], b"\0\x02\0\0\0abv".to_vec(), None));
+        let marker = Some(vec![1, 0, 0, 0, 1, 0]);
+        assert_eq!(encode(key(1, b"b"), None), (vec![1, 0, 0, 0, 1], b"\x01\x01\0\0\0b".to_vec(), marker));
+        assert_eq!(encode(key(2, b"a"), None), (vec![2, 0, 0, 0, 0], b"\x01\x01\0\0\0a".to_vec(), None));
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_stored_entries_are_decoded_or_rejected(
+            ordinal in prop::collection::vec(0..3_u8, 1..7), value in prop::collection::vec(0..3_u8, 0..9),
+        ) {
+            let decoded = decode(entry(key(1, &ordinal).into(), Some(value.into()), 7));
+            prop_assert!(decoded.is_none_or(|whole| ordinal.len() == 4 && is_long(&whole.key.user_key)));
+        }
+    }
+}

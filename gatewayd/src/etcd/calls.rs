@@ -2,6 +2,7 @@
 
 use super::decoder::{DecodeError, TXN};
 use super::format::{Format, Reply};
+use super::nested_txn;
 use crate::auth::Caller;
 use crate::pipeline::{Operation, operation as op};
 use crate::service::etcd::{Delivery, EtcdError, EtcdService, Listed, Part};
@@ -115,6 +116,18 @@ macro_rules! listed {
     };
 }
 
+fn txn<'a>(
+    service: &'a Arc<EtcdService>,
+    caller: &'a Caller,
+    message: Bytes,
+    deadline: Instant,
+) -> BoxFuture<'a, Result<Listed<Reply>, EtcdError>> {
+    Box::pin(async move {
+        let request = nested_txn::decode(message).map_err(DecodeError::Malformed)?;
+        Ok(service.serve_txn(caller, request, Streamed, deadline).await?.map(reply))
+    })
+}
+
 fn whole(message: impl Message + 'static) -> (Reply, Part) {
     (reply(message), Part::WHOLE)
 }
@@ -146,7 +159,7 @@ const fn call(method: &'static str, routes: &'static [&str], operation: Operatio
 /// All calls, the most frequent first.
 static CALLS: &[Call] = &[
     call("/etcdserverpb.KV/Range", &["kv/range"], op::ETCD_RANGE, Unary(listed!(serve_range, Streamed))),
-    call(TXN, &["kv/txn"], op::ETCD_TXN, Unary(listed!(serve_txn, Streamed))),
+    call(TXN, &["kv/txn"], op::ETCD_TXN, Unary(txn)),
     call("/etcdserverpb.KV/Put", &["kv/put"], op::ETCD_PUT, Unary(listed!(serve_put, Streamed))),
     call(
         "/etcdserverpb.KV/DeleteRange",

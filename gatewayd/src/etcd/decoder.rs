@@ -1,9 +1,11 @@
 //! Splits a request body into messages, and returns each in protobuf encoding.
 
+use super::nested_txn::{self, DEPTH_MAX, Size};
 use super::{Format, json};
 use crate::grpc::PREFIX_BYTES;
 use crate::grpc::decompression::{Encoding, decompress};
-use crate::limits::decoding::{REQUEST_LIMIT, delimited_fields};
+use crate::limits::decoding::REQUEST_LIMIT;
+use crate::limits::memory::SMALL_BYTES;
 use crate::rest::convert;
 use crate::service::etcd::EtcdError;
 use bytes::{Bytes, BytesMut};
@@ -12,14 +14,10 @@ use tonic::Code;
 
 /// The only method whose request has lists of messages.
 pub const TXN: &str = "/etcdserverpb.KV/Txn";
-/// The maximum nesting depth of transactions. It is below the recursion limits of prost and serde_json.
-const TXN_DEPTH_MAX: u32 = 32;
+/// The methods whose request has one range of keys.
+const RANGES: [&str; 3] = ["/etcdserverpb.KV/Range", "/etcdserverpb.KV/DeleteRange", "/etcdserverpb.KV/RangeStream"];
 /// The memory of a condition or an operation as a message, a step and a result.
 const ELEMENT_BYTES: usize = 512;
-/// The field numbers of `TxnRequest.success` and `TxnRequest.failure`.
-const BRANCH_FIELDS: [u32; 2] = [2, 3];
-/// The field number of `RequestOp.request_txn`.
-const NESTED_TXN_FIELD: u32 = 4;
 
 /// The reason why a request was not decoded.
 #[derive(Debug, PartialEq, Eq)]
@@ -52,15 +50,15 @@ pub struct Decoder {
     message_bytes_max: usize,
     buffer: BytesMut,
     objects: json::ObjectScanner,
-    /// The number of conditions and operations in the last message.
-    elements: usize,
+    /// The memory that the last message needs beyond its own bytes.
+    element_bytes: usize,
 }
 
 impl Decoder {
     /// Creates a decoder for the requests of `method`, which must be one of [`json::methods`].
     pub fn new(format: Format, method: &'static str, encoding: Option<Encoding>, message_bytes_max: usize) -> Decoder {
         let (buffer, objects) = Default::default();
-        Decoder { format, method, encoding, message_bytes_max, buffer, objects, elements: 0 }
+        Decoder { format, method, encoding, message_bytes_max, buffer, objects, element_bytes: 0 }
     }
 
     /// Appends a part of the body.
@@ -86,7 +84,7 @@ impl Decoder {
 
     /// Returns the memory that the elements of the last message need once they are decoded.
     pub(super) fn element_bytes(&self) -> usize {
-        self.elements * ELEMENT_BYTES
+        self.element_bytes
     }
 
     /// Frees the memory of the messages that have been decoded.
@@ -100,9 +98,14 @@ impl Decoder {
             Format::Grpc => self.next_grpc()?,
             Format::Json => self.next_json()?,
         };
-        if let Some(txn) = message.as_ref().filter(|_| self.method == TXN) {
-            let left = count_down(txn, REQUEST_LIMIT.max, TXN_DEPTH_MAX).ok_or(DecodeError::TooManyOperations)?;
-            self.elements = REQUEST_LIMIT.max - left;
+        if let Some(message) = &message {
+            let mut size = Size::default();
+            if self.method == TXN {
+                size.add_txn(message, REQUEST_LIMIT.max, DEPTH_MAX).ok_or(DecodeError::TooManyOperations)?;
+            } else if message.len() > SMALL_BYTES && RANGES.contains(&self.method) {
+                size.add_key(message, nested_txn::KEY);
+            }
+            self.element_bytes = size.elements * ELEMENT_BYTES + size.key_bytes;
         }
         Ok(message)
     }
@@ -157,21 +160,6 @@ impl Decoder {
     }
 }
 
-/// Subtracts the conditions and operations of an encoded transaction from `allowed`. Returns `None` if there are too
-/// many, or more than `depth` levels. Two encoded bytes can become a large struct, so this precedes decoding.
-fn count_down(txn: &[u8], mut allowed: usize, depth: u32) -> Option<usize> {
-    let depth = depth.checked_sub(1)?;
-    for (number, element) in delimited_fields(txn) {
-        allowed = allowed.checked_sub(1)?;
-        if BRANCH_FIELDS.contains(&number) {
-            for (_, nested) in delimited_fields(element).filter(|(number, _)| *number == NESTED_TXN_FIELD) {
-                allowed = count_down(nested, allowed, depth)?;
-            }
-        }
-    }
-    Some(allowed)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -187,7 +175,7 @@ mod tests {
         let (mut decoder, mut body) = (Decoder::new(Format::Grpc, TXN, None, 1 << 20), Vec::new());
         crate::grpc::append_message(txn, &mut body);
         decoder.push(&body);
-        assert_eq!(pb::TxnRequest::decode(decoder.next_message()?.unwrap()).as_ref(), Ok(txn));
+        assert_eq!(nested_txn::decode(decoder.next_message()?.unwrap()).as_ref(), Ok(txn));
         Ok(())
     }
 
@@ -203,8 +191,35 @@ mod tests {
     #[test]
     fn the_nesting_depth_is_limited() {
         let nested = |depth| (1..depth).fold(pb::TxnRequest::default(), |inner, _| txn_of(Request::RequestTxn(inner)));
-        assert_eq!(check(&nested(TXN_DEPTH_MAX)), Ok(()));
-        assert_eq!(check(&nested(TXN_DEPTH_MAX + 1)), Err(DecodeError::TooManyOperations));
+        assert_eq!(check(&nested(DEPTH_MAX)), Ok(()));
+        assert_eq!(check(&nested(DEPTH_MAX + 1)), Err(DecodeError::TooManyOperations));
+        assert!(nested_txn::decode(nested(DEPTH_MAX + 1).encode_to_vec().into()).is_err());
+    }
+
+    /// Large JSON is converted on threads that have the default stack of 2 MiB.
+    #[test]
+    fn the_deepest_json_is_converted_within_half_of_a_stack() {
+        let parse = |json: String| {
+            let mut decoder = Decoder::new(Format::Json, TXN, None, 4 << 20);
+            decoder.push(json.as_bytes());
+            decoder.next_message().map(drop)
+        };
+        let nested = |open: &str, close: &str, depth| format!("{}{{}}{}", open.repeat(depth), close.repeat(depth));
+        let convert = move || {
+            let txn = |depth: usize| parse(nested(r#"{"success":[{"request_txn":"#, "}]}", depth - 1));
+            assert_eq!([DEPTH_MAX, DEPTH_MAX + 1].map(txn), [Ok(()), Err(DecodeError::TooManyOperations)]);
+            assert_eq!(parse(nested(r#"{"a":"#, "}", 399)), Ok(()));
+            for json in [nested(r#"{"a":"#, "}", 400), format!(r#"{{"a":{}}}"#, nested("[", "]", 50_000))] {
+                assert!(matches!(parse(json), Err(DecodeError::Malformed(reason)) if reason.contains("nested")));
+            }
+            let wrap = |inner, _| {
+                let response = Some(pb::response_op::Response::ResponseTxn(inner));
+                pb::TxnResponse { responses: vec![pb::ResponseOp { response }], ..Default::default() }
+            };
+            let response = (1..DEPTH_MAX).fold(pb::TxnResponse::default(), wrap);
+            json::print_response(TXN, &response.encode_to_vec(), &mut Vec::new());
+        };
+        std::thread::Builder::new().stack_size(1 << 20).spawn(convert).unwrap().join().unwrap();
     }
 
     #[test]

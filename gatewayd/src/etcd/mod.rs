@@ -10,6 +10,7 @@ mod exchange;
 mod format;
 pub mod json;
 mod long_lived;
+pub mod nested_txn;
 mod probes;
 mod streamed;
 mod unary;

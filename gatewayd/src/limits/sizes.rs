@@ -12,7 +12,8 @@ pub(crate) fn check_length(field: Arguments<'_>, key: &[u8], max: u64) -> Result
     Err(ApiError::new(ErrorCode::KeyTooLarge, format!("{field} is {} bytes long; the limit is {max}", key.len())))
 }
 
-/// Returns the maximum length of an etcd key. etcd has no such limit, so the setting applies only if it was lowered.
+/// Returns the maximum length of an etcd key that has the largest value. etcd has no such limit, so the setting applies
+/// only if it was lowered.
 pub(crate) fn etcd_key_bytes_max(limits: &Limits) -> u64 {
     if limits.key_bytes_max < Limits::default().key_bytes_max {
         return limits.key_bytes_max;

@@ -7,6 +7,7 @@ mod disk_space;
 mod elections;
 pub(crate) mod errors;
 mod etcd;
+mod etcd_limits;
 mod format_level;
 mod leader;
 pub(crate) mod leases;

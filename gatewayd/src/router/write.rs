@@ -199,7 +199,7 @@ impl Router {
                     let PartitionRef { group, range } = self.route(write, &key, rejected_by)?;
                     let request = self.start_request(group, connected_at).await?;
                     let command = encode_command(&self.command(write, request.origin, range.epoch));
-                    self.check_command(&command)?;
+                    self.check_command(&command, write.txn)?;
                     trace.set_route(group, Some(request.origin.into()));
                     state.number((request, command));
                 }
@@ -309,9 +309,10 @@ impl Router {
     }
 
     /// Checks that a command fits in the rings, which hold slightly more than the largest request.
-    fn check_command(&self, command: &Bytes) -> Result<(), AttemptError> {
+    fn check_command(&self, command: &Bytes, txn: &Txn) -> Result<(), AttemptError> {
         let max = self.config.limits.request_bytes_max;
-        if command.len() as u64 <= max + MESSAGE_EXTRA_BYTES / 2 {
+        let excess = (command.len() as u64).saturating_sub(max + MESSAGE_EXTRA_BYTES / 2);
+        if excess == 0 || excess <= super::etcd_limits::repeated_bytes(txn, &self.config.limits) {
             return Ok(());
         }
         Err(AttemptError::Final(

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use mareedb_api::etcd as pb;
 use mareedb_gatewayd::etcd::decoder::{DecodeError, Decoder, TXN};
-use mareedb_gatewayd::etcd::{Format, json};
+use mareedb_gatewayd::etcd::{Format, json, nested_txn};
 use mareedb_gatewayd::grpc::decompression::Encoding;
 use prost::Message;
 
@@ -32,12 +32,19 @@ pub fn run(bytes: &[u8]) {
         assert_eq!(decode(format, method, body, usize::from(*chunk_bytes) + 1), whole);
         for message in whole.unwrap_or_default() {
             assert!(format == Format::Json || message.len() <= MESSAGE_BYTES_MAX);
-            let decoded = match method {
-                TXN => pb::TxnRequest::decode(message).map(drop),
-                WATCH => pb::WatchRequest::decode(message).map(drop),
-                _ => <()>::decode(message),
+            let is_valid = match method {
+                TXN => {
+                    let own = nested_txn::decode(message.clone());
+                    match pb::TxnRequest::decode(message) {
+                        Ok(expected) => assert_eq!(own.as_ref(), Ok(&expected)),
+                        Err(error) => assert!(own.is_err() || error.to_string().contains("recursion limit"), "{error}"),
+                    }
+                    own.is_ok()
+                }
+                WATCH => pb::WatchRequest::decode(message).is_ok(),
+                _ => <()>::decode(message).is_ok(),
             };
-            assert!(format == Format::Grpc || decoded.is_ok(), "JSON was converted to an invalid message: {decoded:?}");
+            assert!(format == Format::Grpc || is_valid, "JSON was converted to an invalid message");
         }
     }
 }

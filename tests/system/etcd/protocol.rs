@@ -202,8 +202,8 @@ async fn rejects_in_etcds_terms(node: &Node) {
         (PUT, framed(0, &put("large", 1_700_000)), Code::InvalidArgument, "etcdserver: request is too large"),
         (PUT, framed(0, &put("large", 2 << 20)), Code::ResourceExhausted, "grpc: received message larger than max"),
         (PUT, vec![0, 255, 0, 0, 0], Code::ResourceExhausted, "grpc: received message larger than max"),
-        (PUT, framed(0, &put(&"k".repeat(32_000), 1)), Code::Ok, ""),
-        (PUT, framed(0, &put(&"k".repeat(32_001), 1)), Code::InvalidArgument, "the limit is 32000"),
+        (PUT, framed(0, &put(&"k".repeat(32_000), 1536 << 10)), Code::Ok, ""),
+        (PUT, framed(0, &put(&"k".repeat(32_001), 1536 << 10)), Code::InvalidArgument, "request is too large"),
         (PUT, framed(0, &put("cut", 9))[..10].to_vec(), Code::InvalidArgument, "ends inside a message"),
         (PUT, framed(0, &put("twice", 9)).repeat(2), Code::InvalidArgument, "exactly one message"),
         ("/etcdserverpb.KV/Txn", framed(0, &flood.encode_to_vec()), Code::InvalidArgument, "too many operations"),
@@ -213,7 +213,7 @@ async fn rejects_in_etcds_terms(node: &Node) {
         let status = raw.call(path, body).await;
         assert!(status.code() == code && status.message().contains(text), "{path}: {status:?}");
     }
-    assert_eq!(metric(node, r#"mareedb_requests_total{operation="etcd_put",code="VALUE_TOO_LARGE"}"#).await, 3);
+    assert_eq!(metric(node, r#"mareedb_requests_total{operation="etcd_put",code="VALUE_TOO_LARGE"}"#).await, 4);
 
     let (status, error) = http(addr, Method::POST, "/v3/kv/put", &[("origin", "https://example.com")], "{}").await;
     assert_eq!((status, &error["code"]), (403, &json!(7)));

@@ -61,7 +61,7 @@ async fn etcd_clients_are_authenticated_authorized_and_audited() {
 
     let anna = fixture.clients_continue_until_authentication_is_required().await;
     fixture.permissions_are_separate(&anna).await;
-    fixture.leases_belong_to_their_user(&anna).await;
+    fixture.a_lease_needs_permission_for_its_keys(&anna).await;
     fixture.no_indirect_route_bypasses_permissions(&anna).await;
     fixture.audit_lines_have_the_outcome_of_their_step(&anna).await;
     fixture.etcdctl_accepts_each_kind_of_credential();
@@ -128,21 +128,21 @@ impl Fixture<'_> {
     }
 
     /// ETCD-4
-    async fn leases_belong_to_their_user(&self, anna: &EtcdClient) {
+    async fn a_lease_needs_permission_for_its_keys(&self, anna: &EtcdClient) {
         let (ben, id) = (self.client(&add_user(&self.nodes[0], "ben", "--role pay --etcd-write own/")), 7);
-        // The second round reuses the id for another owner.
-        for (owner, other) in [(anna, &ben), (&ben, anna)] {
-            owner.leases().lease_grant(pb::LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
-            owner.kv().put(leased_put("pay/leased", id)).await.unwrap();
-            assert_eq!(error_of(other.kv().put(leased_put("pay/foreign", id)).await), DENIED);
-            assert_eq!(error_of(renew(other, id).await), DENIED);
-            assert_eq!(error_of(other.leases().lease_revoke(pb::LeaseRevokeRequest { id }).await), DENIED);
-            assert_eq!(renew(owner, id).await.unwrap(), 600);
-            owner.leases().lease_revoke(pb::LeaseRevokeRequest { id }).await.unwrap();
-        }
+        ben.leases().lease_grant(pb::LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
+        ben.kv().put(leased_put("own/k", id)).await.unwrap();
+        assert_eq!(error_of(anna.kv().put(leased_put("pay/foreign", id)).await), DENIED);
+        assert_eq!(error_of(renew(anna, id).await), DENIED);
+        assert_eq!(error_of(anna.leases().lease_revoke(pb::LeaseRevokeRequest { id }).await), DENIED);
+        // It does not matter who has granted the lease.
+        ben.kv().put(leased_put("own/k", 0)).await.unwrap();
+        anna.kv().put(leased_put("pay/leased", id)).await.unwrap();
+        assert_eq!(renew(anna, id).await.unwrap(), 600);
+        anna.leases().lease_revoke(pb::LeaseRevokeRequest { id }).await.unwrap();
         self.await_audit("etcd_put", "pay/foreign", "PERMISSION_DENIED").await;
         self.await_audit("etcd_revoke", "pay/leased", "OK").await;
-        await_line(&self.audit_file, &[("event", "refused"), ("user", "ben"), ("call", "etcd_revoke")]).await;
+        await_line(&self.audit_file, &[("event", "refused"), ("user", "anna"), ("call", "etcd_revoke")]).await;
 
         ben.leases().lease_grant(pb::LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
         ben.kv().put(leased_put("own/k", id)).await.unwrap();

@@ -3,24 +3,52 @@
 
 use super::numbers::{normalize, parse_whole};
 use super::schema::SCHEMA;
+use crate::etcd::nested_txn;
 use crate::limits::decoding::check_json;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
 use prost::encoding;
 use prost_types::FieldDescriptorProto;
 use prost_types::field_descriptor_proto::{Label, Type};
+use serde::Deserialize;
 use serde_json::{Map, Value};
 
 /// The maximum number of JSON values in a request, which bounds the memory of the parsed document.
 const ELEMENTS_MAX: usize = 1 << 16;
+/// The maximum nesting of objects and arrays, which bounds the recursion. A transaction has three levels.
+const DEPTH_MAX: usize = 400;
+const _: () = assert!(DEPTH_MAX > 3 * (nested_txn::DEPTH_MAX + 1), "too deep a transaction should get etcd's error");
 
 /// Converts a request for `method`, or returns the reason why it is invalid.
 pub(crate) fn parse_request(method: &str, json: &[u8]) -> Result<Vec<u8>, String> {
     check_json(json, ELEMENTS_MAX).map_err(|error| error.message)?;
-    let parse = |json: &[u8]| serde_json::from_slice(json).map_err(|error| error.to_string());
     let encode = |object| encode_message(SCHEMA.methods[method].input_type(), &object);
     // Few clients write integers in another notation, so only they pay for a second pass.
     encode(parse(json)?).or_else(|_| encode(parse(&normalize(json))?))
+}
+
+fn parse(json: &[u8]) -> Result<Map<String, Value>, String> {
+    if depth(json) > DEPTH_MAX {
+        return Err(format!("objects and arrays are nested more than {DEPTH_MAX} deep"));
+    }
+    let mut parser = serde_json::Deserializer::from_slice(json);
+    parser.disable_recursion_limit();
+    Map::deserialize(&mut parser).and_then(|object| parser.end().map(|()| object)).map_err(|error| error.to_string())
+}
+
+/// Returns the deepest nesting of objects and arrays.
+fn depth(json: &[u8]) -> usize {
+    let (mut depth, mut deepest, mut in_string, mut bytes) = (0_usize, 0, false, json.iter());
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => in_string = !in_string,
+            b'\\' => drop(bytes.next()),
+            b'{' | b'[' if !in_string => (depth, deepest) = (depth + 1, deepest.max(depth + 1)),
+            b'}' | b']' if !in_string => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+    }
+    deepest
 }
 
 fn encode_message(type_name: &str, object: &Map<String, Value>) -> Result<Vec<u8>, String> {

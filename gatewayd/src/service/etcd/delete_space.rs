@@ -40,10 +40,14 @@ impl EtcdService {
             .await?;
         let _slot = self.admit(Kind::Other, deadline).await?;
         let (mut spans, mut bytes) = (Vec::from_iter(deleted_ranges(steps).cloned()), 0);
+        let mut is_stuck = false;
         while let Some(span) = spans.pop() {
-            let page = PageQuery { span, revision: None, limit: u64::MAX, keys_only: true, counts: false };
-            let query = ScanQuery { page, keys: Vec::new(), bytes_max: PAGE_BYTES, is_continued: false };
+            // A key that is longer than a page is read alone.
+            let (limit, bytes_max) = if is_stuck { (1, u32::MAX) } else { (u64::MAX, PAGE_BYTES) };
+            let page = PageQuery { span, revision: None, limit, keys_only: true, counts: false };
+            let query = ScanQuery { page, keys: Vec::new(), bytes_max, is_continued: false };
             let found = self.router.scan_etcd(&query, ReadFrom::Index(0), deadline).await??;
+            is_stuck = found.page.items.is_empty() && found.page.next.is_some();
             bytes += found
                 .page
                 .items

@@ -9,7 +9,7 @@ use crate::service::lease::{Renewal, expire_due};
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use mareedb_api::{ApiError, etcd as pb};
-use mareedb_config::bounds::TTL_MS_MAX;
+use mareedb_config::bounds::{ETCD_TTL_MS_MAX, TTL_MS_MAX};
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::stable::command::{Op, OpResult, SCALE_LEVEL};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, Rejection, Restriction};
@@ -21,8 +21,6 @@ use tokio::time::Instant;
 
 /// Shorter TTLs are raised to this one, as by an etcd with default timeouts.
 const TTL_S_MIN: i64 = 2;
-/// Longer TTLs are rejected.
-const TTL_S_MAX: i64 = 9_000_000_000;
 /// Maximum number of renewals in flight per stream. Further requests wait in the client's flow-control window.
 const PIPELINED_MAX: usize = 256;
 /// Maximum number of renewals in flight per node, in addition to one for each stream.
@@ -80,10 +78,11 @@ impl EtcdService {
         request: pb::LeaseGrantRequest,
         deadline: Instant,
     ) -> Result<pb::LeaseGrantResponse, EtcdError> {
-        if request.ttl > TTL_S_MAX {
+        if request.ttl > seconds(ETCD_TTL_MS_MAX) {
             return Err(EtcdError::TtlTooLarge);
         }
-        let ttl = request.ttl.clamp(TTL_S_MIN, seconds(TTL_MS_MAX));
+        let is_upgrading = self.router.view().is_some_and(|view| view.level < SCALE_LEVEL);
+        let ttl = request.ttl.clamp(TTL_S_MIN, seconds(if is_upgrading { TTL_MS_MAX } else { ETCD_TTL_MS_MAX }));
         loop {
             let id = if request.id == 0 { new_id() } else { request.id };
             let grant = EtcdRequest::Grant { lease: id.cast_unsigned(), ttl_ms: ttl.cast_unsigned() * 1_000 };

@@ -14,8 +14,8 @@ use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse}
 const ORIGIN: Origin = Origin { operation: "etcd_leases", fresh: ReadConsistency::Linearizable, is_applied: false };
 /// The number of leases that are read at a time, and that are listed without waiting for memory.
 const PAGE_LEASES: u32 = 512;
-/// The memory for the expiry times and ids of the maximum number of leases.
-const ALL_LEASES_BYTES: usize = 16 << 20;
+/// The memory for the expiry times and ids of a million leases, which every node can list.
+const LEASES_BYTES_MIN: usize = 16 << 20;
 
 fn streamed<T: Default>(list: List, snapshot: Snapshot, caller: &Caller) -> Listed<Vec<T>> {
     if list.len() == 0 {
@@ -72,9 +72,10 @@ impl EtcdService {
         snapshot: Snapshot,
     ) -> Result<Listed<Vec<pb::LeaseStatus>>, EtcdError> {
         let (mut found, mut next, mut memory) = (Vec::new(), Some(0), None::<Charge>);
+        let bytes_max = LEASES_BYTES_MIN.max(self.router.budgets.sorts / 2);
         while let Some(from) = next {
             if found.len() >= PAGE_LEASES as usize && memory.is_none() {
-                let turn = tokio::time::timeout_at(snapshot.deadline(), self.router.streams.sort(ALL_LEASES_BYTES));
+                let turn = tokio::time::timeout_at(snapshot.deadline(), self.router.streams.sort(bytes_max));
                 memory = Some(turn.await.map_err(|_| EtcdError::TooManyRequests)?);
             }
             let page = self.leases_from(from, PAGE_LEASES, snapshot.deadline()).await?;
@@ -82,6 +83,10 @@ impl EtcdService {
             let grant = self.reauthorize(caller, snapshot.deadline()).await?;
             let visible = page.iter().filter(|lease| lease.by == grant.user || grant.can_read_etcd(Keys::Prefix(b"")));
             found.extend(visible.map(|lease| (lease.unix_ms, lease.id)));
+            if size_of_val(&found[..]) > bytes_max {
+                let message = "this node has too little memory to list all leases; raise limits.memory_bytes";
+                return Err(EtcdError::Other(tonic::Code::ResourceExhausted, message.into()));
+            }
         }
         let Some(mut memory) = memory else {
             found.sort_unstable();

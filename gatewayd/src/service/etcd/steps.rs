@@ -2,10 +2,10 @@
 //! request with several faults gets the same error.
 
 use super::EtcdError;
-use crate::limits::sizes::{check_length, etcd_key_bytes_max};
 use crate::router::Router;
 use bytes::Bytes;
 use mareedb_api::etcd as pb;
+use mareedb_config::bounds::ETCD_KEY_BYTES_MAX;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::etcd::{Condition, Operand, Selection, SortBy, Span, Step};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -17,7 +17,14 @@ fn span(key: &Bytes, range_end: &Bytes) -> Result<Span, EtcdError> {
     if key.is_empty() {
         return Err(EtcdError::EmptyKey);
     }
-    Ok(Span::new(key.clone(), range_end.clone()))
+    Ok(bounded(Span::new(key.clone(), range_end.clone())))
+}
+
+/// Cuts the bounds of a span to one byte more than the longest key. The span keeps its keys, and fits in a message.
+pub(super) fn bounded(mut span: Span) -> Span {
+    span.start.truncate(ETCD_KEY_BYTES_MAX + 1);
+    span.end.truncate(ETCD_KEY_BYTES_MAX + 1);
+    span
 }
 
 fn positive(number: i64) -> Option<u64> {
@@ -26,8 +33,12 @@ fn positive(number: i64) -> Option<u64> {
 
 pub(super) fn range(request: &pb::RangeRequest) -> Result<Step, EtcdError> {
     let span = span(&request.key, &request.range_end)?;
-    let order = SortOrder::try_from(request.sort_order).map_err(|_| EtcdError::InvalidSort)?;
-    let sort = match SortTarget::try_from(request.sort_target).map_err(|_| EtcdError::InvalidSort)? {
+    // etcd does not sort in an unknown order. With a known one, it crashes on an unknown target.
+    let (order, target) = match SortOrder::try_from(request.sort_order) {
+        Ok(order) => (order, SortTarget::try_from(request.sort_target).map_err(|_| EtcdError::InvalidSort)?),
+        Err(_) => (SortOrder::None, SortTarget::Key),
+    };
+    let sort = match target {
         SortTarget::Key => SortBy::Key,
         SortTarget::Version => SortBy::Version,
         SortTarget::Create => SortBy::Created,
@@ -64,7 +75,7 @@ pub(super) fn put(router: &Router, request: &pb::PutRequest) -> Result<Step, Etc
         return Err(EtcdError::LeaseProvided);
     }
     router.check_value(format_args!("the value"), request.value.len() as u64)?;
-    check_length(format_args!("the key"), &request.key, etcd_key_bytes_max(&router.config.limits))?;
+    router.check_etcd_key(format_args!("the key"), &request.key, request.value.len())?;
     Ok(Step::Put {
         key: request.key.clone(),
         value: (!request.ignore_value).then(|| request.value.clone()),
@@ -79,9 +90,19 @@ pub(super) fn delete(request: &pb::DeleteRangeRequest) -> Result<Step, EtcdError
 
 fn condition(compare: &pb::Compare) -> Result<Condition, EtcdError> {
     let span = span(&compare.key, &compare.range_end)?;
-    let unknown = |_| EtcdError::Other(tonic::Code::InvalidArgument, "unknown compare target or result".into());
+    let accepts = match CompareResult::try_from(compare.result) {
+        Ok(CompareResult::Less) => [true, false, false],
+        Ok(CompareResult::Equal) => [false, true, false],
+        Ok(CompareResult::Greater) => [false, false, true],
+        Ok(CompareResult::NotEqual) => [true, false, true],
+        // In etcd, an unknown comparison holds, and an unknown target equals every constant.
+        Err(_) => [true; 3],
+    };
+    let Ok(target) = CompareTarget::try_from(compare.target) else {
+        return Ok(Condition { span, operand: Operand::Version(0), accepts: [accepts[1]; 3] });
+    };
     // A constant that is missing, or that belongs to another target, counts as zero.
-    let operand = match (CompareTarget::try_from(compare.target).map_err(unknown)?, compare.target_union.clone()) {
+    let operand = match (target, compare.target_union.clone()) {
         (CompareTarget::Version, Some(TargetUnion::Version(version))) => Operand::Version(version),
         (CompareTarget::Version, _) => Operand::Version(0),
         (CompareTarget::Create, Some(TargetUnion::CreateRevision(revision))) => Operand::Created(revision),
@@ -92,12 +113,6 @@ fn condition(compare: &pb::Compare) -> Result<Condition, EtcdError> {
         (CompareTarget::Value, _) => Operand::Value(Bytes::new()),
         (CompareTarget::Lease, Some(TargetUnion::Lease(lease))) => Operand::Lease(lease),
         (CompareTarget::Lease, _) => Operand::Lease(0),
-    };
-    let accepts = match CompareResult::try_from(compare.result).map_err(unknown)? {
-        CompareResult::Less => [true, false, false],
-        CompareResult::Equal => [false, true, false],
-        CompareResult::Greater => [false, false, true],
-        CompareResult::NotEqual => [true, false, true],
     };
     Ok(Condition { span, operand, accepts })
 }

@@ -79,7 +79,8 @@ impl BulkDelete {
         while let Some(from) = next.take() {
             let mut chunk = Vec::new();
             batch.scan_stored(from, self.to.clone(), |key, stored| {
-                next = (chunk.len() + 1 == CHUNK_KEYS || keys::is_long_tree_key(&key)).then(|| [&key[..], &[0]].concat());
+                next =
+                    (chunk.len() + 1 == CHUNK_KEYS || keys::is_long_tree_key(&key)).then(|| [&key[..], &[0]].concat());
                 chunk.push((key, stored));
                 Ok(next.is_none())
             })?;

@@ -123,9 +123,10 @@ impl Engine {
         let bytes = changes.iter().map(|(key, value)| pair_bytes(key, value.as_deref().unwrap_or_default())).sum();
         self.check_space(bytes, Urgency::Normal)?;
         changes.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-        let part: Entries<'_> = Box::new(changes.iter().map(|(key, value)| {
-            Ok(long_keys::entry(Slice::from(&key[..]), value.as_deref().map(Slice::from), seqno))
-        }));
+        let part: Entries<'_> =
+            Box::new(changes.iter().map(|(key, value)| {
+                Ok(long_keys::entry(Slice::from(&key[..]), value.as_deref().map(Slice::from), seqno))
+            }));
         let mut tables: Vec<_> = staged.0.iter().flat_map(|run| run.0.clone()).collect();
         if let Some(last) = staged.0.get(STAGED_RUNS_MAX) {
             // Only the lease index has keys that do not arrive in order, so the large families are never merged.

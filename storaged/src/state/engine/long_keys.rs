@@ -15,7 +15,8 @@ use mareedb_planted::planted;
 const PREFIX_BYTES: usize = 65_000;
 /// The length of a stored long key.
 const STORED_BYTES: usize = PREFIX_BYTES + size_of::<u32>();
-const _: () = assert!(STORED_BYTES < u16::MAX as usize, "lsm-tree panics on a longer key, and a marker has another byte");
+const _: () =
+    assert!(STORED_BYTES < u16::MAX as usize, "lsm-tree panics on a longer key, and a marker has another byte");
 const _: () =
     assert!(2 * keys::BOUND_BYTES_MAX + keys::EXTRA_BYTES <= PREFIX_BYTES, "released formats have no long keys");
 
@@ -96,7 +97,8 @@ pub(super) fn decode(stored: InternalValue) -> Option<InternalValue> {
     };
     let (rest, value) = body.split_at_checked(u32::from_le_bytes(rest_bytes) as usize)?;
     // The value is copied, so that it does not keep the large block in memory.
-    let (whole, value) = (Slice::from([&key[..PREFIX_BYTES], rest].concat()), (is_tombstone == 0).then(|| Slice::from(value)));
+    let (whole, value) =
+        (Slice::from([&key[..PREFIX_BYTES], rest].concat()), (is_tombstone == 0).then(|| Slice::from(value)));
     (key.len() == STORED_BYTES && !rest.is_empty()).then(|| entry(whole, value, stored.key.seqno))
 }
 
@@ -145,7 +147,8 @@ mod tests {
             let engine = open();
             while round == 4 && engine.compact().unwrap() {}
             let snapshot = engine.snapshot();
-            let live = |range: std::ops::Range<usize>| map.range(range).filter_map(|(at, it)| it.as_ref().and(Some(*at)));
+            let live =
+                |range: std::ops::Range<usize>| map.range(range).filter_map(|(at, it)| it.as_ref().and(Some(*at)));
             for (at, key) in keys.iter().enumerate() {
                 assert_eq!(snapshot.get(key).unwrap(), map[&at], "round {round}, key {at}");
                 for (bound, extra) in [(Included(key.clone()), 1), (Excluded(key.clone()), 0)] {

@@ -146,7 +146,8 @@ impl TableFile {
             _ => return Ok(from),
         };
         let ((before, own), is_forward) = (self.locate(key)?, direction == Direction::Forward);
-        let boundary = long_keys::stored_key(key, before + u32::from(own.is_some() && is_included != is_forward)).into();
+        let boundary =
+            long_keys::stored_key(key, before + u32::from(own.is_some() && is_included != is_forward)).into();
         Ok(if is_forward { Bound::Included(boundary) } else { Bound::Excluded(boundary) })
     }
 
@@ -156,7 +157,10 @@ impl TableFile {
         from: Bound<Slice>,
         direction: Direction,
     ) -> impl Iterator<Item = Result<InternalValue, StoreError>> {
-        let mut entries = self.stored_bound(from, direction).map(|from| direction.walk(self.range(direction.bounds(from)))).map_err(Some);
+        let mut entries = self
+            .stored_bound(from, direction)
+            .map(|from| direction.walk(self.range(direction.bounds(from))))
+            .map_err(Some);
         std::iter::from_fn(move || match &mut entries {
             Ok(entries) => entries.find_map(|stored| self.decode(stored)),
             Err(error) => error.take().map(Err),

@@ -114,23 +114,27 @@ impl Store {
                     .map(LocalQueryResponse::Changes)
                     .map_err(LocalQueryError::from)
             }
-            LocalQueryKind::Versions { key, before, limit } => match check_length(key.len(), bound_bytes_max(replica.group.is_etcd()) - 1) {
-                Ok(()) => {
-                    let (versions, more) = changes::key_history(&view, key, *before, *limit as usize, bytes_max)?;
-                    Ok(LocalQueryResponse::Versions(versions, more))
+            LocalQueryKind::Versions { key, before, limit } => {
+                match check_length(key.len(), bound_bytes_max(replica.group.is_etcd()) - 1) {
+                    Ok(()) => {
+                        let (versions, more) = changes::key_history(&view, key, *before, *limit as usize, bytes_max)?;
+                        Ok(LocalQueryResponse::Versions(versions, more))
+                    }
+                    Err(rejection) => Err(rejection.into()),
                 }
-                Err(rejection) => Err(rejection.into()),
-            },
+            }
             LocalQueryKind::Leases { from, limit } => Ok(leases(
                 &view,
                 *from,
                 (*limit as usize).min(bytes_max / (ITEM_OVERHEAD_BYTES + mareedb_config::bounds::USER_BYTES_MAX)),
             )?),
             LocalQueryKind::LeaseKeys { lease, limit } => Ok(lease_keys(&view, *lease, *limit as usize, bytes_max)?),
-            LocalQueryKind::LeaseItems { lease, from } => match check_length(from.len(), bound_bytes_max(replica.group.is_etcd())) {
-                Ok(()) => Ok(lease_items(&view, *lease, from, bytes_max)?),
-                Err(rejection) => Err(rejection.into()),
-            },
+            LocalQueryKind::LeaseItems { lease, from } => {
+                match check_length(from.len(), bound_bytes_max(replica.group.is_etcd())) {
+                    Ok(()) => Ok(lease_items(&view, *lease, from, bytes_max)?),
+                    Err(rejection) => Err(rejection.into()),
+                }
+            }
             LocalQueryKind::EtcdPage(page) => {
                 let request =
                     ScanQuery { page: page.clone(), keys: Vec::new(), bytes_max: u32::MAX, is_continued: false };

@@ -2,8 +2,8 @@
 //!
 //! Besides the transactions that [`is_excluded`] names, these inputs are never generated:
 //!
-//! - Unknown enum values. Maree-DB rejects them, whereas etcd ignores some and crashes on others.
-//! - Requests above a limit that only Maree-DB has, such as the size of a key or a TTL of ten years.
+//! - An unknown sort target. Maree-DB rejects it, whereas etcd crashes.
+//! - Requests between etcd's size limit and the higher one of Maree-DB.
 //! - Leases that expire with keys, and periodic progress notifications, because both depend on timing.
 //! - Progress requests while a watch waits for a future revision, because they get no response.
 //! - Sorts of more than 12 keys with ties, because etcd's sort is not stable beyond that.

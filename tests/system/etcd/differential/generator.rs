@@ -8,6 +8,7 @@ use mareedb_api::etcd as pb;
 use mareedb_history::Random;
 use pb::compare::{CompareTarget, TargetUnion};
 use pb::request_op::Request;
+use prost::Message;
 
 /// Includes the smallest key, direct successors, prefixes of other keys, and invalid UTF-8.
 const KEYS: [&[u8]; 12] =
@@ -29,6 +30,8 @@ pub(super) enum Action {
 
 pub(super) struct Generator {
     random: Random,
+    /// The number of bytes that are inserted into the keys and bounds under `/a`.
+    padding: usize,
     /// The newest revision, which the caller keeps up to date.
     pub(super) revision: i64,
     /// The revision of the latest compaction, which the caller keeps up to date.
@@ -37,7 +40,12 @@ pub(super) struct Generator {
 
 impl Generator {
     pub(super) fn new(seed: u64) -> Generator {
-        Generator { random: Random::new(seed), revision: 1, compacted: 0 }
+        Generator { random: Random::new(seed), padding: 0, revision: 1, compacted: 0 }
+    }
+
+    /// Makes several keys share a prefix that is longer than any key of the storage library.
+    pub(super) fn with_long_keys(self) -> Generator {
+        Generator { padding: 66_000, ..self }
     }
 
     pub(super) fn action(&mut self) -> Action {
@@ -46,7 +54,8 @@ impl Generator {
             24..44 => Call::Put(self.put()),
             44..48 => Call::Delete(self.delete()),
             48..77 => Call::Txn(self.comparable_txn()),
-            77 => self.oversized(),
+            77 if self.padding == 0 => self.oversized(),
+            77 => Call::Put(self.put()),
             78..80 => Call::Compact(pb::CompactionRequest { revision: self.revision(), physical: self.flag() }),
             80..86 => Call::Grant(self.grant()),
             86..88 => Call::Revoke(pb::LeaseRevokeRequest { id: self.maybe(90, Self::lease) }),
@@ -82,12 +91,21 @@ impl Generator {
         self.random.below(count).try_into().unwrap()
     }
 
+    fn variant_or_unknown(&mut self, count: u64) -> i32 {
+        if self.random.percent(4) { self.pick(&[-1, 99]) } else { self.variant(count) }
+    }
+
     fn pick<T: Copy>(&mut self, values: &[T]) -> T {
         *self.random.pick(values)
     }
 
     fn key(&mut self) -> Bytes {
-        self.pick(&KEYS).into()
+        self.pick_padded(&KEYS)
+    }
+
+    fn pick_padded(&mut self, keys: &[&'static [u8]]) -> Bytes {
+        let key = self.pick(keys);
+        key.strip_prefix(b"/a").map_or(key.into(), |end| [&b"/a"[..], &vec![b'a'; self.padding], end].concat().into())
     }
 
     fn value(&mut self) -> Bytes {
@@ -115,7 +133,7 @@ impl Generator {
 
     /// Returns `key` and `range_end`. They select a single key with the given probability.
     fn span(&mut self, single_percent: u64) -> (Bytes, Bytes) {
-        let mut bounds = [(); 2].map(|()| if self.random.percent(80) { self.key() } else { self.pick(&GAPS).into() });
+        let mut bounds = [(); 2].map(|()| if self.random.percent(80) { self.key() } else { self.pick_padded(&GAPS) });
         if self.random.percent(single_percent) {
             bounds[1].clear();
         } else if self.random.percent(85) {
@@ -137,7 +155,7 @@ impl Generator {
             range_end,
             limit: self.maybe(50, |this| this.pick(&[-1, 1, 1, 2, 2, 3, 5, i64::MAX])),
             revision: self.maybe(35, Self::revision),
-            sort_order: self.maybe(70, |this| this.variant(3)),
+            sort_order: self.maybe(70, |this| this.variant_or_unknown(3)),
             sort_target: self.maybe(60, |this| this.variant(5)),
             serializable: self.random.percent(15),
             keys_only: self.random.percent(20),
@@ -181,8 +199,14 @@ impl Generator {
             _ => (CompareTarget::Lease, TargetUnion::Lease(self.maybe(70, Self::lease))),
         };
         // The operand may be missing, or belong to another target.
-        let target = if self.random.percent(95) { target.into() } else { self.variant(5) };
-        pb::Compare { key, range_end, result: self.variant(4), target, target_union: self.maybe(95, |_| Some(operand)) }
+        let target = if self.random.percent(95) { target.into() } else { self.variant(6) };
+        pb::Compare {
+            key,
+            range_end,
+            result: self.variant_or_unknown(4),
+            target,
+            target_union: self.maybe(95, |_| Some(operand)),
+        }
     }
 
     fn operation(&mut self, depth: u32) -> pb::RequestOp {
@@ -205,7 +229,8 @@ impl Generator {
     }
 
     fn comparable_txn(&mut self) -> pb::TxnRequest {
-        std::iter::repeat_with(|| self.txn(2)).find(|txn| !differences::is_excluded(txn)).unwrap()
+        let is_comparable = |txn: &pb::TxnRequest| txn.encoded_len() < 1 << 20 && !differences::is_excluded(txn);
+        std::iter::repeat_with(|| self.txn(2)).find(is_comparable).unwrap()
     }
 
     /// Returns a transaction that creates a revision unless it is rejected.
@@ -239,7 +264,7 @@ impl Generator {
             _ if self.random.percent(10) => TTL_S_MAX + 1,
             // Only these leases are revoked immediately, so only they can be short.
             0 => self.between(-1, 3),
-            _ => self.pick(&[3_600, 86_400, 365 * 86_400]),
+            _ => self.pick(&[3_600, 86_400, 365 * 86_400, TTL_S_MAX]),
         };
         pb::LeaseGrantRequest { id, ttl }
     }

@@ -6,6 +6,7 @@
 mod calls;
 mod coverage;
 mod differences;
+mod extremes;
 mod generator;
 mod scale;
 mod watches;

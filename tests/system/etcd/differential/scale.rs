@@ -13,19 +13,19 @@ use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request;
 use tonic::Code;
 
-fn prefix(prefix: &str) -> pb::RangeRequest {
+pub(super) fn prefix(prefix: &str) -> pb::RangeRequest {
     pb::RangeRequest { key: bytes(prefix), range_end: after_prefix(prefix.as_bytes()), ..Default::default() }
 }
 
-fn put(key: String, value: String) -> Request {
+pub(super) fn put(key: String, value: String) -> Request {
     Request::RequestPut(pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() })
 }
 
-fn delete(pb::RangeRequest { key, range_end, .. }: pb::RangeRequest) -> pb::DeleteRangeRequest {
+pub(super) fn delete(pb::RangeRequest { key, range_end, .. }: pb::RangeRequest) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key, range_end, prev_kv: true }
 }
 
-fn txn(requests: impl IntoIterator<Item = Request>) -> Call {
+pub(super) fn txn(requests: impl IntoIterator<Item = Request>) -> Call {
     let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
     Call::Txn(pb::TxnRequest { success, ..Default::default() })
 }
@@ -57,7 +57,7 @@ impl Round<'_> {
     }
 
     /// Reads a range page by page, each through the next node.
-    async fn list(&self, mut request: pb::RangeRequest, clients: &[EtcdClient]) {
+    pub(super) async fn list(&self, mut request: pb::RangeRequest, clients: &[EtcdClient]) {
         for client in clients.iter().cycle() {
             let call = Call::Range(request.clone());
             let (expected, actual) = join(call.send(&self.expected.client), call.send(client)).await;
@@ -67,7 +67,11 @@ impl Round<'_> {
         }
     }
 
-    async fn replay(&mut self, pb::RangeRequest { key, range_end, .. }: pb::RangeRequest, start_revision: i64) {
+    pub(super) async fn replay(
+        &mut self,
+        pb::RangeRequest { key, range_end, .. }: pb::RangeRequest,
+        start_revision: i64,
+    ) {
         let request = pb::WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
         join(self.expected.watches.create(&request), self.actual.watches.create(&request)).await;
         self.compare_watches().await;

@@ -20,6 +20,8 @@ use tokio::time::{Instant, sleep};
 const DEFAULT_TTL_S: i64 = 60;
 /// The time for which the removal of an abandoned key is retried. After that, the key stays until its lease ends.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest name with which etcd accepts a Campaign. The removal of a key with a longer one could exceed a command.
+const NAME_BYTES_MAX: usize = 512 << 10;
 /// The delay before a removal or a waiter's read is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -137,6 +139,9 @@ impl Queue {
     /// may hold the lock.
     async fn join(self, mut lease: i64, value: Bytes) -> Result<(Member, Option<pb::ResponseHeader>), EtcdError> {
         let deadline = self.service.router.deadline(0)?;
+        if self.name.len() > NAME_BYTES_MAX {
+            return Err(failure(EtcdError::TooLarge.to_string()));
+        }
         // The transport holds no capacity for a call that may wait indefinitely.
         let mut capacity = BufferCapacity::default();
         if !capacity.resize(&self.service.router.request_bytes, self.name.len() + value.len()) {

@@ -218,7 +218,8 @@ impl Scan {
     ) -> Result<Batch, EtcdError> {
         let Some((effect, _)) = keys.first().map(|key| self.effect_from(key)) else { return Ok(Batch::default()) };
         let keys = keys.into_iter().take_while(|key| self.effect_from(key).0 == effect).collect();
-        let span = Span { start: self.next.clone().unwrap_or_default(), end: self.end.clone() };
+        // The keys replace the span, whose bounds could make the query too large.
+        let span = Span { start: Bytes::new(), end: Bytes::new() };
         self.read_run(snapshot, (span, keys, effect), Wanted { limit: u64::MAX, keys_only, counts: false }, true).await
     }
 }

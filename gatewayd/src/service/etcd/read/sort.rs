@@ -20,6 +20,8 @@ const FETCH_KEY_BYTES_MAX: usize = 128 << 10;
 /// Maximum number of ranks that are freed on the thread that serves requests.
 const INLINE_FREE_MAX: usize = 16_384;
 
+const _: () = assert!(mareedb_config::bounds::ETCD_KEY_BYTES_MAX < 1 << 24, "`Rank::attribute_at` has three bytes");
+
 /// The place of an item in the result.
 #[derive(Clone, PartialEq, Eq)]
 struct Rank {
@@ -27,18 +29,23 @@ struct Rank {
     bytes: Box<[u8]>,
     /// The size of the item in the response.
     encoded_bytes: u32,
-    key_bytes: u16,
-    is_by_key: bool,
+    /// The offset of the attribute, which is 0 if that is the key. Three bytes keep a rank at 24.
+    attribute_at: [u8; 3],
     is_descending: bool,
 }
 
 impl Rank {
+    fn split(&self) -> (&[u8], &[u8]) {
+        let [low, middle, high] = self.attribute_at;
+        self.bytes.split_at(u32::from_le_bytes([low, middle, high, 0]) as usize)
+    }
+
     fn key(&self) -> &[u8] {
-        &self.bytes[..self.key_bytes.into()]
+        Some(self.split().0).filter(|key| !key.is_empty()).unwrap_or(&self.bytes)
     }
 
     fn attribute(&self) -> &[u8] {
-        if self.is_by_key { &self.bytes } else { &self.bytes[self.key_bytes.into()..] }
+        self.split().1
     }
 
     fn memory(&self) -> usize {
@@ -104,11 +111,11 @@ impl Sorter {
             SortBy::Value => &item.value,
         };
         let encoded_bytes = pair_bytes(item, if keys_only { 0 } else { value_bytes });
+        let [low, middle, high, ..] = item.key.len().to_le_bytes();
         Rank {
             bytes: [&item.key, attribute].concat().into(),
             encoded_bytes: u32::try_from(encoded_bytes).expect("a value has at most 8 MiB"),
-            key_bytes: u16::try_from(item.key.len()).expect("a key has at most 32,000 bytes"),
-            is_by_key: sort == SortBy::Key,
+            attribute_at: if sort == SortBy::Key { [0; 3] } else { [low, middle, high] },
             is_descending,
         }
     }

@@ -4,7 +4,8 @@ use super::requests::History;
 use super::{EtcdError, EtcdService};
 use crate::auth::{Caller, ReadConsistency};
 use crate::router::{Authorized, KeyRequest, ReadFrom, Router};
-use crate::service::watch::{RANGES_BYTES_MAX, Reservation, Subscription, WatchSpec};
+use crate::service::etcd::steps::bounded;
+use crate::service::watch::{Reservation, Subscription, WatchSpec};
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode, etcd as pb};
 use mareedb_ipc::wire::Revision;
@@ -69,14 +70,16 @@ pub(super) struct Watch {
 
 fn filter(span: &Span, request: &pb::WatchCreateRequest) -> Filter {
     let omits = |kind| request.filters().any(|it| it == kind);
-    let only = match (omits(FilterType::Noput), omits(FilterType::Nodelete)) {
+    let Span { start, end } = bounded(span.clone());
+    let has_no_keys = !end.is_empty() && end <= start;
+    let only = match (has_no_keys || omits(FilterType::Noput), has_no_keys || omits(FilterType::Nodelete)) {
         (false, false) => None,
         (false, true) => Some(ChangeTypeFilter::Puts),
         (true, false) => Some(ChangeTypeFilter::Deletions),
         // The watch reports only progress, so it gets a range that can hold no key.
         (true, true) => return Filter::new(vec![(Bytes::new(), FIRST_KEY)], None),
     };
-    Filter::new(vec![(span.start.clone(), span.end.clone())], only)
+    Filter::new(vec![(start, end)], only)
 }
 
 /// Returns the keys that a request selects, if they are valid and the caller may read them.
@@ -93,9 +96,6 @@ async fn authorize(
     // These rejections reveal the revision, so they follow the permission check.
     if request.start_revision < 0 {
         return Err(Failure::Rejected(EtcdError::Compacted.to_string()));
-    }
-    if request.key.len() + request.range_end.len() > RANGES_BYTES_MAX {
-        return Err(Failure::Rejected(EtcdError::TooLarge.to_string()));
     }
     if !span.end.is_empty() && span.end <= span.start {
         return Err(Failure::Rejected("mvcc: watcher range is empty".into()));

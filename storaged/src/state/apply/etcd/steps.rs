@@ -188,7 +188,9 @@ fn check<'a>(
     let is_transaction = steps.len() > 1;
     for step in steps.clone() {
         let Step::Put { key, value, lease, .. } = step else { continue };
-        if let Some(reason) = validation::invalid_sizes_in(&batch.state, key.len(), value.as_ref().map_or(0, Bytes::len)) {
+        if let Some(reason) =
+            validation::invalid_sizes_in(&batch.state, key.len(), value.as_ref().map_or(0, Bytes::len))
+        {
             return Err(Abort::invalid(reason).into());
         }
         if is_transaction && (value.is_none() || lease.is_none()) && get(batch, key)?.is_none() {
@@ -318,7 +320,8 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -
     'keys: while let Some(start) = next.take() {
         let mut found = Vec::new();
         scan(batch, &Span { start, end: span.end.clone() }, |stored| {
-            next = (found.len() + 1 == DELETE_BATCH_SIZE || keys::is_long_tree_key(&stored.key)).then(|| stored.key.clone());
+            next = (found.len() + 1 == DELETE_BATCH_SIZE || keys::is_long_tree_key(&stored.key))
+                .then(|| stored.key.clone());
             found.push(stored);
             Ok(next.is_none())
         })?;

@@ -7,7 +7,9 @@
 
 use crate::state::keys::KEY_BYTES_MAX;
 use crate::state::records::StateRecord;
-use mareedb_config::bounds::{ETCD_KEY_BYTES_MAX, ETCD_TTL_MS_MAX, ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, USER_BYTES_MAX, VALUE_BYTES_MAX};
+use mareedb_config::bounds::{
+    ETCD_KEY_BYTES_MAX, ETCD_TTL_MS_MAX, ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, USER_BYTES_MAX, VALUE_BYTES_MAX,
+};
 use mareedb_ipc::wire::stable::command::{CompareTarget, Op, Txn};
 use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::partition::BOUNDARY_BYTES_MAX;

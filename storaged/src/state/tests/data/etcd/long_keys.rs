@@ -82,7 +82,10 @@ fn long_keys_match_the_model_at_every_revision() {
             model.retain(|_, item| item.expiry.is_none());
         } else {
             let end = keys.get(first + pick(keys.len())).cloned().unwrap_or_default();
-            steps.extend((round % 3 == 0).then(|| Step::Delete { span: Span { start: keys[first].clone(), end }, previous: false }));
+            steps.extend(
+                (round % 3 == 0)
+                    .then(|| Step::Delete { span: Span { start: keys[first].clone(), end }, previous: false }),
+            );
             steps.extend(keys.iter().skip(first % 3).step_by(3).map(|key| put_key(key, pick(40), pick(2) as u64)));
             steps.iter().for_each(|step| drop(model_step(&mut model, step, revision)));
             space.steps(steps).unwrap();

@@ -27,6 +27,8 @@ pub const RING_BYTES_MIN: u64 = 1 << 20;
 pub const RING_BYTES_MAX: u64 = 4 << 30;
 /// Maximum number of gatewayd's workers.
 pub const GATEWAY_WORKERS_MAX: u32 = 64;
+/// Maximum number of storage shards.
+pub const STORAGE_SHARDS_MAX: u16 = 32;
 /// Minimum number of validators in BFT mode, enough to tolerate two Byzantine nodes.
 pub const BFT_VALIDATORS_MIN: usize = 7;
 /// Maximum `cluster.max_clock_offset_ms` in BFT mode, where TTLs are extended by twice that offset.
@@ -49,6 +51,12 @@ impl Ipc {
     /// Returns the size of the rings that each gateway worker adds.
     pub fn worker_bytes(&self) -> u64 {
         self.client_ring_bytes.saturating_add(self.read_ring_bytes).saturating_mul(2)
+    }
+
+    /// Returns the highest default number of storage shards for a memory limit. It leaves seven eighths to other uses,
+    /// and allows as much for a shard's caches as for its two rings.
+    pub fn shards_within(&self, memory_bytes: u64) -> u64 {
+        (memory_bytes / 8 / 4 / self.log_ring_bytes.max(Ipc::default().log_ring_bytes)).max(1)
     }
 
     /// Returns the highest default number of gateway workers for a memory limit. It leaves seven eighths to other uses.

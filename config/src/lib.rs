@@ -13,6 +13,7 @@ mod problems;
 pub mod reference;
 mod schema;
 mod security;
+mod shards;
 mod syntax;
 mod validate;
 

@@ -183,22 +183,25 @@ impl Cluster {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Storage {
-    /// Number of storage shards, each with its own log. Must be 0 or 1, because in this version all partitions of a
-    /// node share one shard.
+    /// Number of storage shards, each with its own log and threads, up to 32. 0 follows the machine's cores and limits.
+    /// See [threads](threads.md#storage-shards). Values above 1 require 0.4.
     pub shards: u32,
+    /// The CPU to which each storage shard is pinned, for example `[2, 3]` for two shards. If the list is empty, no shard
+    /// is pinned. Since 0.4.
+    pub shard_cores: Vec<u32>,
     /// Number of storage readers, which is raised to the number of gateway workers. Each reader serves all groups, and
     /// keeps serving short reads while up to three long reads are running.
     pub readers: u32,
     /// Size of a log segment. Segments are preallocated and recycled.
     pub segment_bytes: u64,
-    /// Size of the log retained per shard, up to about 40,000 entries. Older entries are deleted once a snapshot covers
+    /// Size of the log retained per node, up to about 40,000 entries. Older entries are deleted once a snapshot covers
     /// them. The leader also retains the entries that a lagging member needs: while the member receives a snapshot,
     /// afterwards until it makes no progress for 30 s, and while it acknowledges entries more slowly than they are
     /// written. This extra retention stops when the log reaches 32 times this setting or the size of the data,
     /// whichever is larger; when it reaches 2,000,000 entries (each uses about 150 bytes of memory in storaged); or
     /// when it exceeds both this setting and the remaining free disk space.
     pub log_retain_bytes: u64,
-    /// Size of the cache of recent log entries in storaged. consensusd caches up to half this amount for each
+    /// Size of the cache of recent log entries per shard. consensusd caches up to half this amount for each
     /// partition.
     pub log_cache_bytes: u64,
     /// Maximum amount of applied data that is not yet flushed to disk. After a crash it is replayed from the log.
@@ -249,6 +252,7 @@ impl Default for Storage {
     fn default() -> Self {
         Storage {
             shards: 0,
+            shard_cores: Vec::new(),
             readers: 1,
             segment_bytes: 16 << 20,
             log_retain_bytes: 32 << 20,

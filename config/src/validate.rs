@@ -297,7 +297,15 @@ fn check_timing(cluster: &Cluster, findings: &mut Findings) {
 }
 
 fn check_storage(storage: &Storage, limits: &Limits, findings: &mut Findings) {
-    check_range(findings, "storage.shards", u64::from(storage.shards), 0, 1);
+    let (shards, cores) = (u64::from(storage.shards), storage.shard_cores.len() as u64);
+    let shards_max = u64::from(bounds::STORAGE_SHARDS_MAX);
+    check_range(findings, "storage.shards", shards, 0, shards_max);
+    if cores > shards_max {
+        add_finding(findings, "storage.shard_cores", format!("lists {cores} CPUs, but the limit is {shards_max}"));
+    } else if shards > 0 && cores > 0 && cores != shards {
+        let message = format!("must list one CPU for each of the {shards} shards, but lists {cores}");
+        add_finding(findings, "storage.shard_cores", message);
+    }
     check_range(findings, "storage.readers", u64::from(storage.readers), 1, 64);
     check_range(findings, "storage.segment_bytes", storage.segment_bytes, 1 << 20, 256 << 20);
     if !storage.segment_bytes.is_multiple_of(4096) {

@@ -111,6 +111,11 @@ impl Receiver {
         Ok(Some((Bytes::from(payload), self.cursor)))
     }
 
+    /// Delivers all messages again that have not been released.
+    pub fn rewind(&mut self) {
+        self.cursor = self.head;
+    }
+
     /// Marks all messages before `upto` as processed and returns their space to the producer. Wakes the producer if it
     /// is waiting for progress. `upto` must be the end position of a record.
     ///

@@ -72,6 +72,8 @@ pub enum Gauge {
     /// The highest revision in a response of the etcd API. gatewayd sets this and resumes from it after a restart.
     /// On storaged's page, it is the value that had been saved when storaged started.
     EtcdRevision,
+    /// Size of the files of the largest log, in bytes.
+    LargestLogBytes,
 }
 
 /// Identifies a small record on a status page.

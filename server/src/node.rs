@@ -117,7 +117,7 @@ pub fn run() -> ExitCode {
         default_name,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         reload: Some(reload(arguments.config, config.clone(), level)),
-        // Tests run several workers on a small machine.
+        // Tests run several workers and shards on a small machine.
         #[cfg(feature = "faults")]
         cores: std::env::var("MAREEDB_FAULT_CORES").ok().and_then(|cores| cores.parse().ok()).unwrap_or(1),
         ..Options::default()

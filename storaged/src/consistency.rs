@@ -1,7 +1,7 @@
 //! Rejects an incomplete data directory, such as a copy that was interrupted, made while the node was running, or
 //! assembled from two points in time.
 //!
-//! Every startup compares the log with the state machines. The log must contain everything that was applied (LOG-10),
+//! Every startup compares the logs with the state machines. The log must contain everything that was applied (LOG-10),
 //! and the state machines must contain everything that the log has purged (SM-10). Nothing is written before this
 //! check, so an operator can still supply the missing files.
 
@@ -9,9 +9,11 @@ use crate::exit::ExitReason;
 use crate::log::Log;
 use crate::log::index::Index;
 use crate::state::Store;
+use mareedb_config::Config;
 use mareedb_ipc::ExitCode;
-use mareedb_ipc::wire::GroupId;
+use mareedb_ipc::wire::{GroupId, ReplicaId};
 use mareedb_planted::planted;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 /// Remedy for an incomplete data directory. It does not suggest emptying the directory, because the cluster rejects a
@@ -22,6 +24,33 @@ const REMEDY: &str = "copy the whole data directory again, as it was when this n
 /// Returns the exit reason, including the remedy, for data that is missing from `path`.
 pub fn incomplete(exit: ExitCode, path: &Path, message: &str) -> ExitReason {
     ExitReason::Failed(exit, format!("{}: {message}; {REMEDY}", path.display()))
+}
+
+/// Checks that the logs, which are given by shard, are the ones that the first shard lists (LOG-14).
+///
+/// # Errors
+/// Returns an error if a log is missing, or if the logs are from different points in time.
+pub fn check_shards(logs: &BTreeMap<u16, &Log>, config: &Config) -> Result<(), ExitReason> {
+    let damaged = |shard: u16, message: &str| Err(incomplete(ExitCode::LogDamaged, &config.log_dir(shard), message));
+    let listed = logs.get(&0).map(|first| first.index.shards.clone()).unwrap_or_default();
+    if let Some(shard) = listed.iter().find(|shard| logs.get(*shard).is_none_or(|log| log.durable() == 0)) {
+        return damaged(*shard, &format!("the log of shard {shard} is missing"));
+    }
+    let mut holders = BTreeMap::new();
+    for (shard, log) in logs {
+        if *shard != 0 && !listed.contains(shard) && log.index.last.is_some() {
+            return damaged(0, &format!("the end of the log is missing: it does not list the log of shard {shard}"));
+        }
+        for group in log.index.groups.keys() {
+            if let Some(other) = holders.insert(*group, *shard) {
+                return damaged(
+                    *shard,
+                    &format!("{group} is also in the log of shard {other}, so one of them is outdated"),
+                );
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Checks that the state machines are consistent with the log. Call this before writing to `log_dir`.
@@ -63,22 +92,21 @@ pub fn check(store: &Store, log: &Index, log_dir: &Path) -> Result<(), ExitReaso
 ///
 /// # Errors
 /// Returns an error if such a state machine has applied entries.
-pub fn check_orphans<'a>(
-    store: &Store,
-    logs: impl Iterator<Item = &'a Log> + Clone,
-    data_dir: &Path,
-) -> Result<(), ExitReason> {
-    let known = |group: &GroupId| logs.clone().any(|log| log.index.groups.contains_key(group));
+pub fn check_orphans(store: &Store, logs: &BTreeMap<u16, &Log>, config: &Config) -> Result<(), ExitReason> {
+    // A crash may have interrupted the removal of a dropped replica.
+    let is_known = |group: GroupId, replica: ReplicaId| {
+        logs.values().any(|log| log.index.groups.contains_key(&group) || log.index.dropped.contains(&(group, replica)))
+    };
     let orphan = store
         .replicas()
         .into_iter()
-        .filter(|(group, ..)| !known(group))
+        .filter(|(group, replica, _)| !is_known(*group, *replica))
         .find_map(|(group, ..)| Some((group, store.applied(group)?.last_applied?)));
     let Some((group, applied)) = orphan else {
         return Ok(());
     };
     let message = format!("{group} has applied entries up to {applied}, but its log is missing");
-    Err(incomplete(ExitCode::LogDamaged, &data_dir.join("log"), &message))
+    Err(incomplete(ExitCode::LogDamaged, &Path::new(&config.server.data_dir).join("log"), &message))
 }
 
 /// Drops empty replicas that are not in any log. Call this after [`check_orphans`].

@@ -1,6 +1,6 @@
 //! The storage daemon, which owns the logs, state machines and snapshots.
 //!
-//! A [`shard`] is a thread that owns a log, and runs an io_uring executor where the system supports it. Its worker
+//! Each [`shard`] is a thread that owns a log, and runs an io_uring executor where the system supports it. Its worker
 //! threads apply, read and flush. The [`reader`] threads serve gatewayd. The main thread monitors the others, and sends
 //! heartbeats only while they make progress.
 
@@ -17,6 +17,7 @@ mod reported_revision;
 pub mod shard;
 pub mod state;
 mod status_page;
+mod stored_logs;
 pub mod verify;
 
 use exit::ExitReason;
@@ -25,15 +26,15 @@ use mareedb_ipc::{Channel, ExitCode, Gauge, Inheritance, RingError, Role, Status
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use reported_revision::ReportedRevision;
-use shard::open::{log_options, open_shard_log, store_options};
-use shard::{Acknowledged, Parts, Responder};
+use shard::open::{DirectoryFiles, open_shards, store_options};
+use shard::set::ShardSet;
 use state::Store;
 use status_page::StatusPublisher;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Interval at which the main thread checks the other threads.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
@@ -98,14 +99,22 @@ fn serve(mut inheritance: Inheritance, config: &Config, data_dir: &mut Option<Pa
     }
 }
 
+struct ShardThread {
+    handle: JoinHandle<ExitReason>,
+    turns: Arc<AtomicU64>,
+    /// The value of `turns` at the last heartbeat.
+    turns_seen: u64,
+}
+
 struct Running {
     status_page: StatusPageWriter,
     status: StatusPublisher,
     reported: Arc<ReportedRevision>,
-    shards: Vec<(JoinHandle<ExitReason>, Arc<AtomicU64>)>,
+    /// The shards that have not stopped yet.
+    shards: Vec<ShardThread>,
     /// The threads of all readers.
     readers: Vec<JoinHandle<RingError>>,
-    stop: Arc<AtomicBool>,
+    set: Arc<ShardSet>,
     signals: SignalFd,
 }
 
@@ -126,50 +135,33 @@ fn start(
     *checked_dir = Some(data_dir.clone());
     let store = heartbeat::beat_during(&status_page, || Store::open(store_options(config)))?;
     status_page.heartbeat();
-    let stop = Arc::new(AtomicBool::new(false));
-    let acknowledged = Acknowledged::new(status_page.clone());
-    let mut opened = Vec::new();
-    for number in 0..inheritance.topology().shards {
-        let log_dir = data_dir.join("log").join(format!("shard-{number}"));
-        let responder = Responder::new(inheritance.sender(Role::Consensus, Channel::Log(number)));
-        let options = log_options(config, &responder, acknowledged.get(number));
-        let mut log = open_shard_log(&log_dir, options, &store, &status_page, &signals)?;
-        let request = offline_recovery::request_record(&data_dir).map_err(|error| {
-            let message = format!("{}: {error}", data_dir.join(offline_recovery::REQUEST).display());
-            failed(ExitCode::Io, &message)
-        })?;
-        if let Some(record) = request {
-            log.index.records.insert(record.name.clone(), record);
-        }
-        let doorbell = inheritance.doorbell(Waiter::Shard(number));
-        let parts = Parts {
-            number,
-            receiver: inheritance.receiver(Role::Consensus, Channel::Log(number)),
-            responder: Arc::new(responder),
-            ringer: inheritance.ringer(Waiter::Shard(number)),
-            store: store.clone(),
-            log,
-            log_dir,
-            config: config.clone(),
-            status_page: status_page.clone(),
-            acknowledged: acknowledged.clone(),
-            turns: Arc::new(AtomicU64::new(0)),
-            stop: stop.clone(),
-        };
-        opened.push((parts, doorbell));
+    let (set, is_signalled, started) = (ShardSet::new(inheritance), AtomicBool::new(false), Instant::now());
+    let is_stopping = || {
+        // Only one of the waiting threads receives the signal.
+        is_signalled.fetch_or(matches!(signals.read_signal(), Ok(Some(_))), Ordering::Relaxed);
+        is_signalled.load(Ordering::Relaxed)
+    };
+    let files = DirectoryFiles { config, set: &set, beat: &|| status_page.heartbeat(), is_stopping: &is_stopping };
+    // No shard reports its state to consensusd before all logs have been checked.
+    let mut opened = open_shards(inheritance, config, &store, &set, &files)?;
+    let logs = opened.iter().filter(|(_, log)| log.is_some()).count();
+    tracing::info!(took_ms = started.elapsed().as_millis(), logs, "recovered the log");
+    let request = offline_recovery::request_record(&data_dir).map_err(|error| {
+        let message = format!("{}: {error}", data_dir.join(offline_recovery::REQUEST).display());
+        failed(ExitCode::Io, &message)
+    })?;
+    if let (Some(record), Some((_, Some(first_log)))) = (request, opened.first_mut()) {
+        first_log.index.records.insert(record.name.clone(), record);
     }
-    // These checks must run before any shard reports its state to consensusd.
-    let logs = opened.iter().map(|(parts, _)| &parts.log);
-    consistency::check_orphans(&store, logs.clone(), &data_dir)?;
-    consistency::drop_unlogged(&store, &logs)?;
     let mut shards = Vec::new();
-    for (parts, doorbell) in opened {
-        let turns = parts.turns.clone();
+    for (parts, log) in opened {
+        let (number, turns) = (parts.source.shard, parts.turns.clone());
+        let doorbell = inheritance.doorbell(Waiter::Shard(number));
         let handle = std::thread::Builder::new()
-            .name(format!("shard-{}", parts.number))
-            .spawn(move || shard::run(parts, doorbell))
+            .name(format!("shard-{number}"))
+            .spawn(move || shard::run(parts, log, doorbell))
             .map_err(|error| ExitReason::spawn_failed(&error))?;
-        shards.push((handle, turns));
+        shards.push(ShardThread { handle, turns, turns_seen: 0 });
     }
     let reported = ReportedRevision::load(&data_dir, &status_page, inheritance.peer_status_page(Role::Gateway));
     if config.etcd.enabled {
@@ -196,31 +188,27 @@ fn start(
         reported,
         shards,
         readers,
-        stop,
+        set,
         signals,
     })
 }
 
 impl Running {
-    /// Monitors the threads until one exits. Sends heartbeats while every shard makes progress and the state machines
-    /// respond.
+    /// Monitors the threads until one fails or all shards have stopped. Sends heartbeats while every shard makes
+    /// progress (SUP-3) and the state machines respond.
     fn watch(mut self) -> ExitReason {
-        let mut last_turns: Vec<u64> = vec![0; self.shards.len()];
         let mut ready = false;
         loop {
-            let turns: Vec<u64> = self.shards.iter().map(|(_, turns)| turns.load(Ordering::Relaxed)).collect();
-            let all_progressing = turns.iter().zip(&last_turns).all(|(now, last)| now > last);
-            if self.status.is_recent() && all_progressing {
+            let has_turned = |shard: &ShardThread| shard.turns.load(Ordering::Relaxed) > shard.turns_seen;
+            if self.status.is_recent() && self.shards.iter().all(has_turned) {
+                self.shards.iter_mut().for_each(|shard| shard.turns_seen = shard.turns.load(Ordering::Relaxed));
                 self.status_page.heartbeat();
                 if !std::mem::replace(&mut ready, true) {
                     self.status_page.set(Gauge::Ready, 1);
                 }
             }
-            last_turns = turns;
-            if self.readers.iter().any(JoinHandle::is_finished)
-                || self.shards.iter().any(|(shard, _)| shard.is_finished())
-            {
-                return self.join_exited();
+            if let Some(exit_reason) = self.join_exited() {
+                return exit_reason;
             }
             if let Some(reason) = disk_error::first_fault() {
                 return ExitReason::Failed(ExitCode::DiskFault, reason.to_owned());
@@ -238,25 +226,23 @@ impl Running {
         let _ = poll(&mut fds, timeout);
         if let Ok(Some(_)) = self.signals.read_signal() {
             tracing::info!("stopping");
-            self.stop.store(true, Ordering::Release);
+            self.set.stop();
         }
     }
 
-    fn join_exited(self) -> ExitReason {
-        for (shard, _) in self.shards {
-            if shard.is_finished() {
-                return shard.join().unwrap_or_else(|payload| ExitReason::panicked("a shard", &*payload));
+    /// Joins the threads that have exited. Returns the exit reason if one has failed, or if no shard is left.
+    fn join_exited(&mut self) -> Option<ExitReason> {
+        for shard in self.shards.extract_if(.., |shard| shard.handle.is_finished()) {
+            match shard.handle.join() {
+                Ok(ExitReason::Stopped) => {}
+                Ok(exit_reason) => return Some(exit_reason),
+                Err(payload) => return Some(ExitReason::panicked("a shard", &*payload)),
             }
         }
-        for reader in self.readers {
-            if reader.is_finished() {
-                return match reader.join() {
-                    Ok(error) => ExitReason::Ring(error),
-                    Err(payload) => ExitReason::panicked("a reader", &*payload),
-                };
-            }
+        if let Some(reader) = self.readers.extract_if(.., |reader| reader.is_finished()).next() {
+            return Some(reader.join().map_or_else(|it| ExitReason::panicked("a reader", &*it), ExitReason::Ring));
         }
-        ExitReason::internal("expected a thread to have exited, but none has")
+        self.shards.is_empty().then_some(ExitReason::Stopped)
     }
 }
 
@@ -266,7 +252,6 @@ mod tests {
     use mareedb_ipc::testing::NodeInProcess;
     use nix::sys::stat::Mode;
     use std::fs::File;
-    use std::time::Instant;
 
     /// STO-FAULT: writing the marker to a failing disk may block, and the process may be killed meanwhile.
     #[test]

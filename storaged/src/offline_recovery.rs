@@ -1,7 +1,8 @@
-//! Supports offline recovery: inspects a stopped node's log, and stores a recovery request for its next startup.
+//! Supports offline recovery: inspects a stopped node's logs, and stores a recovery request for its next startup.
 
-use crate::io::StdDisk;
-use crate::log::{LogOptions, Unsealed};
+use crate::consistency;
+use crate::exit::ExitReason;
+use crate::stored_logs::StoredLogs;
 use bytes::Bytes;
 use mareedb_config::Config;
 use mareedb_ipc::wire::stable::log::NodeRecord;
@@ -25,7 +26,7 @@ pub struct GroupEnd {
     pub committed: Option<LogPosition>,
 }
 
-/// A summary of a stopped node's log.
+/// A summary of a stopped node's logs.
 #[derive(Clone, Debug)]
 pub struct Survey {
     /// The groups, in the order of their ids.
@@ -34,31 +35,28 @@ pub struct Survey {
     pub records: Vec<NodeRecord>,
 }
 
-/// Reads the log of a stopped node without modifying it.
+/// Reads the logs of a stopped node without modifying them.
 ///
 /// # Errors
-/// Returns an error if the log is missing or corrupt.
+/// Returns an error if a log is missing or corrupt.
 pub fn survey(config: &Config) -> Result<Survey, String> {
-    let dir = Path::new(&config.server.data_dir).join("log/shard-0");
-    let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", dir.display());
-    if !dir.is_dir() {
-        return Err(failed(&"the log directory does not exist, so this node has no data"));
+    let dir = config.log_dir(0);
+    if !dir.is_dir() && config.stored_shards() == 1 {
+        return Err(format!("{}: the log directory does not exist, so this node has no data", dir.display()));
     }
-    // Reading a log that has no key file would create one.
-    if !dir.join("key").try_exists().map_err(|error| failed(&error))? {
-        return Err(failed(&"the log's key file is missing"));
+    let mut stored = StoredLogs::read(config, &|_| ());
+    let failure = stored.failures.drain(..).next();
+    let logs = stored.by_shard();
+    match failure.or_else(|| consistency::check_shards(&logs, config).err()) {
+        Some(ExitReason::Failed(_, reason)) => return Err(reason),
+        Some(other) => return Err(format!("{other:?}")),
+        None => {}
     }
-    let mut disk = StdDisk::unlocked(&dir);
-    let options =
-        LogOptions { segment_bytes: config.storage.segment_bytes, cache_bytes_max: 0, writer: 0, acknowledged: 0 };
-    let unsealed = Unsealed::read(&mut disk, options, &|| {}).map_err(|error| failed(&error))?;
-    let index = unsealed.index();
-    let groups = index.groups.iter().map(|(group, state)| GroupEnd {
-        group: *group,
-        last: state.last,
-        committed: state.committed,
-    });
-    Ok(Survey { groups: groups.collect(), records: index.records.values().cloned().collect() })
+    let groups = logs.values().flat_map(|log| &log.index.groups);
+    let mut groups: Vec<GroupEnd> =
+        groups.map(|(group, state)| GroupEnd { group: *group, last: state.last, committed: state.committed }).collect();
+    groups.sort_by_key(|end| end.group);
+    Ok(Survey { groups, records: logs.values().flat_map(|log| log.index.records.values().cloned()).collect() })
 }
 
 fn path(data_dir: &Path) -> PathBuf {
@@ -110,7 +108,7 @@ pub(crate) fn request_record(data_dir: &Path) -> io::Result<Option<NodeRecord>> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::Disk;
+    use crate::io::{Disk, StdDisk};
 
     #[test]
     fn a_survey_neither_creates_nor_removes_files() {

@@ -1,13 +1,12 @@
-//! Verifies a stopped node's data directory without modifying it. Checks the log, each state file, and their
+//! Verifies a stopped node's data directory without modifying it. Checks the logs, each state file, and their
 //! consistency with each other.
 
 use crate::consistency;
 use crate::exit::ExitReason;
 use crate::io::StdDisk;
-use crate::log::recover::LogError;
-use crate::log::{LogOptions, Unsealed};
 use crate::shard::open::store_options;
 use crate::state::{Store, StoreError, verify_tables};
+use crate::stored_logs::{StoredLogs, log_failure};
 use mareedb_config::Config;
 use mareedb_ipc::ExitCode;
 use mareedb_ipc::wire::GroupId;
@@ -60,10 +59,14 @@ impl Report {
 /// it.
 pub fn verify(config: &Config, on_read: &dyn Fn(&Path)) -> Report {
     let mut report = Report::default();
-    let data_dir = Path::new(&config.server.data_dir);
-    let log_dir = data_dir.join("log/shard-0");
-    on_read(&log_dir);
-    let log = read_log(config, &log_dir).map_err(|reason| report.add(reason));
+    let mut logs = StoredLogs::read(config, on_read);
+    logs.failures.drain(..).for_each(|failure| report.add(failure));
+    if report.findings.is_empty()
+        && let Err(failure) = consistency::check_shards(&logs.by_shard(), config)
+    {
+        report.add(failure);
+    }
+    let has_all_logs = report.findings.is_empty();
     let options = store_options(config);
     let damaged = verify_tables(&options.dir, on_read).unwrap_or_else(|error| vec![error]);
     if !damaged.is_empty() {
@@ -79,15 +82,14 @@ pub fn verify(config: &Config, on_read: &dyn Fn(&Path)) -> Report {
             return report;
         }
     };
-    if let Ok(log) = &log {
+    for (shard, log) in &logs.intact {
+        let log_dir = config.log_dir(*shard);
         for (group, state) in &log.index().groups {
             if let Err(error) = store.resume(*group, state.purged) {
                 report.add(error);
             }
         }
-        let consistent = consistency::check(&store, log.index(), &log_dir)
-            .and_then(|()| consistency::check_orphans(&store, std::iter::once(log.log()), data_dir));
-        if let Err(ExitReason::Failed(exit, text)) = consistent {
+        if let Err(ExitReason::Failed(exit, text)) = consistency::check(&store, log.index(), &log_dir) {
             let mut text = links.resolve_paths(&text);
             if exit == ExitCode::LogDamaged {
                 let (segment, offset) = log.end();
@@ -97,11 +99,14 @@ pub fn verify(config: &Config, on_read: &dyn Fn(&Path)) -> Report {
             report.findings.push(Finding { exit, text });
         }
     }
+    if has_all_logs && let Err(failure) = consistency::check_orphans(&store, &logs.by_shard(), config) {
+        report.add(failure);
+    }
     for (group, ..) in store.replicas() {
         let damaged = store.verify_values(group).unwrap_or_else(|error| vec![error]);
         let mut failures: Vec<ExitReason> = damaged.into_iter().map(ExitReason::from).collect();
         if failures.is_empty() {
-            match verify_replica(&store, group, log.as_ref().ok(), &log_dir) {
+            match verify_replica(&store, group, &logs, config) {
                 Ok(verified) => report.verified.push(verified),
                 Err(failure) => failures.push(failure),
             }
@@ -116,38 +121,7 @@ pub fn verify(config: &Config, on_read: &dyn Fn(&Path)) -> Report {
     report
 }
 
-fn read_log(config: &Config, dir: &Path) -> Result<Unsealed, ExitReason> {
-    let key = dir.join("key");
-    // Reading a log that has no key file would create one.
-    if key.try_exists().is_ok_and(|exists| !exists) {
-        let message = format!("log damaged: {} is missing", key.display());
-        return Err(ExitReason::Failed(ExitCode::LogDamaged, message));
-    }
-    let options =
-        LogOptions { segment_bytes: config.storage.segment_bytes, cache_bytes_max: 0, writer: 0, acknowledged: 0 };
-    let mut disk = StdDisk::unlocked(dir);
-    let read = Unsealed::read(&mut disk, options, &|| {});
-    read.map_err(|error| log_failure(&disk, dir, error))
-}
-
-/// Converts a log error into an exit reason that names the affected file.
-fn log_failure(disk: &StdDisk, dir: &Path, error: LogError) -> ExitReason {
-    let path = match &error {
-        LogError::Damaged { segment, .. } | LogError::Newer { segment, .. } => disk.path(*segment),
-        LogError::Io(_) | LogError::Key(_) => dir.to_owned(),
-    };
-    match ExitReason::from(error) {
-        ExitReason::Failed(exit, reason) => ExitReason::Failed(exit, format!("{}: {reason}", path.display())),
-        other => other,
-    }
-}
-
-fn verify_replica(
-    store: &Store,
-    group: GroupId,
-    log: Option<&Unsealed>,
-    log_dir: &Path,
-) -> Result<Verified, ExitReason> {
+fn verify_replica(store: &Store, group: GroupId, logs: &StoredLogs, config: &Config) -> Result<Verified, ExitReason> {
     let status = store.chain_status(group, None)?;
     let quarantine = status.integrity.quarantine.map(|quarantine| {
         let message = format!("{group} is in quarantine: {}", quarantine.cause);
@@ -157,8 +131,9 @@ fn verify_replica(
     let applied = store.applied(group).and_then(|meta| meta.last_applied);
     let applied = applied.map_or(0, |last| last.index);
     let mut entries = 0;
-    if let Some(log) = log.map(Unsealed::log) {
-        let disk = StdDisk::unlocked(log_dir);
+    if let Some((shard, log)) = logs.by_shard().into_iter().find(|(_, log)| log.index.groups.contains_key(&group)) {
+        let log_dir = config.log_dir(shard);
+        let disk = StdDisk::unlocked(&log_dir);
         let purged = log.index.groups.get(&group).and_then(|state| state.purged);
         let mut next = purged.map_or(0, |purged| purged.index + 1);
         loop {
@@ -167,7 +142,7 @@ fn verify_replica(
                 break;
             }
             let read = plan.fetch(&disk);
-            let read = read.map_err(|error| log_failure(&disk, log_dir, error))?;
+            let read = read.map_err(|error| log_failure(&log_dir, error))?;
             entries += store.verify_leaves(group, &read)?;
             next += read.len() as u64;
         }

@@ -30,9 +30,9 @@ mod name_file;
 mod node;
 mod retry;
 mod slot;
+mod thread_counts;
 mod threads;
 mod users_marker;
-mod workers;
 
 use mareedb_config::{ADMIN_SOCKET, Config, bounds};
 use mareedb_ipc::wire::RandomId;
@@ -42,6 +42,7 @@ use start_error::{StartError, StartFailure};
 use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
+use thread_counts::ThreadCounts;
 
 /// A callback that re-reads the configuration. It returns the new log level, or the reason why the reload was rejected.
 pub type Reload = Box<dyn FnMut() -> Result<String, String>>;
@@ -122,9 +123,9 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     let signals = signals::Signals::install().map_err(|error| internal("cannot set up signal handling", &error))?;
     let mut notifier = notify::Notifier::from_env();
     notifier.status("starting: checking the system, locking the data directory, binding ports");
-    let workers = workers::resolve(config, options.cores);
-    let mut topology = topology_of(config, workers);
-    let log_io = os_checks::choose_log_io(config, topology.shards)?;
+    let counts = thread_counts::resolve(config, options.cores);
+    thread_counts::check_shard_cores(config)?;
+    let log_io = os_checks::choose_log_io(config, topology_of(config, counts).shards)?;
     if let Some(reason) = &log_io.io_uring_unusable {
         tracing::warn!(
             "io_uring is unavailable, so the log is written by threads (see docs/containers.md for the performance \
@@ -144,6 +145,8 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     let data_dir = Path::new(&config.server.data_dir);
     let lock = lock::DirLock::acquire(data_dir, wait, &signals)?;
     lock::check_access(data_dir)?;
+    // Only now can no other node add a log.
+    let mut topology = topology_of(config, counts);
     let mut sockets = sockets::Sockets::bind(
         &config.server.listen_addr,
         config.server.rest_port,
@@ -164,7 +167,8 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     address::save(config, &address);
     inherited.server.advertise_addr = Some(address.clone());
     inherited.storage.io = log_io.io;
-    inherited.server.gateway_workers = workers;
+    inherited.server.gateway_workers = counts.workers;
+    inherited.storage.shards = counts.shards;
     inherited.limits.memory_bytes = memory::resolve(config.limits.memory_bytes, memory::limit());
     if let Some(limit) = memory::shrink_caches(&mut inherited.storage, inherited.limits.memory_bytes) {
         topology.sizes.may_retain_memory = false;
@@ -233,11 +237,11 @@ const _: () = assert!(
 );
 
 /// Returns the node's thread counts and ring sizes.
-fn topology_of(config: &Config, workers: u32) -> Topology {
+fn topology_of(config: &Config, ThreadCounts { workers, shards }: ThreadCounts) -> Topology {
     let count = |n: u32| u16::try_from(n.max(1)).unwrap_or(u16::MAX);
     Topology {
-        // A setting of 0 means one shard (see ADR 12).
-        shards: count(config.storage.shards),
+        // Replicas never move between logs, so each existing log needs its shard (ADR 62).
+        shards: count(shards).max(config.stored_shards()),
         readers: count(config.storage.readers.max(workers)),
         workers: count(workers),
         sizes: RingSizes {

@@ -16,7 +16,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// Locked memory that the executor of one shard needs.
-const MEMLOCK_BYTES_PER_SHARD: u64 = 1 << 20;
+pub(crate) const MEMLOCK_BYTES_PER_SHARD: u64 = 1 << 20;
 
 /// The I/O backend selected for the log on this machine.
 #[derive(Debug, PartialEq, Eq)]

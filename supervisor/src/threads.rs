@@ -47,7 +47,11 @@ impl Threads {
                 *sums.entry(name.to_owned()).or_default() += share;
             }
         }
-        sums.into_iter().take(NAMES_MAX).collect()
+        let mut busiest: Vec<(String, u32)> = sums.into_iter().collect();
+        busiest.sort_by_key(|(_, share)| std::cmp::Reverse(*share));
+        busiest.truncate(NAMES_MAX);
+        busiest.sort();
+        busiest
     }
 
     /// SUP-3: estimates how long the process has waited for a CPU since the last sample, in thousandths of that time.

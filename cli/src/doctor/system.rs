@@ -14,7 +14,7 @@ use std::os::fd::{FromRawFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
-/// Locked memory required by the node's single shard.
+/// Locked memory required by one shard. By default, a node has only as many shards as the limit allows.
 const MEMLOCK_BYTES: u64 = 1 << 20;
 /// Minimum thread limit. A node has about forty threads (docs/containers.md).
 const THREADS: u64 = 64;

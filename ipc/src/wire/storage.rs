@@ -37,7 +37,7 @@ pub enum ToStorage {
         range: KeyRange,
     },
     /// Permanently removes a replica with its log and state. Its id is never reused. Send this only after the group has
-    /// stopped on this node. Durable.
+    /// stopped on this node. Durable. Once it is acknowledged, any shard can create the group's next replica.
     DropReplica {
         /// The replica's group.
         group: GroupId,
@@ -297,9 +297,10 @@ pub enum FromStorage {
         body: StorageResponse,
     },
     /// The result of [`StorageRequest::ChainStatus`] has changed for these groups: a chain started, a seal was
-    /// computed, or a quarantine started or ended.
+    /// computed, or a quarantine started or ended. Only the first shard sends this, for all groups.
     ChainsChanged(Vec<GroupId>),
     /// The result of [`StorageRequest::Partitions`] has changed: a split started or finished, or a sweep finished.
+    /// Only the first shard sends this.
     PartitionsChanged,
 }
 

@@ -24,7 +24,6 @@ faults! {
     LeaseReads,
     /// A leader that was restored without an election uses the Raft library's read index (LIN-1).
     RestoredReads,
-    ShardsBeforeFinalize,
     /// A vote response is sent before the vote is durable (RAFT-1).
     VoteNotAwaited,
     /// An append is acknowledged before it is durable (RAFT-2).
@@ -273,6 +272,8 @@ faults! {
     LeaseKeysUnchecked,
     LostReplicaAnswered,
     /// A recovered meta group reuses the ids of the changes that it has lost (REC-7).
+    DropAcknowledgedEarly,
+    LogUnlisted,
     LostIdsReused,
     MajorityRecovered,
     MetadataForgotten,
@@ -299,6 +300,7 @@ faults! {
     SecondClusterAccepted,
     SecondKeyUnchecked,
     SetupUnlimited,
+    ShardsBeforeFinalize,
     SilentMemberLost,
     SinglePartitionAdvanced,
     SlotHidesOwnRecord,

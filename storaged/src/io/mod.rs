@@ -54,6 +54,17 @@ pub trait Disk {
     /// # Errors
     /// Returns an error if the directory cannot be listed.
     fn segments(&self) -> io::Result<Vec<u64>>;
+    /// Returns whether the log has been created. Its directory need not exist.
+    ///
+    /// # Errors
+    /// Returns an error if the directory cannot be listed.
+    fn has_segments(&self) -> io::Result<bool> {
+        match self.segments() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            segments => Ok(!segments?.is_empty()),
+        }
+    }
+
     /// Reads part of a segment.
     ///
     /// # Errors

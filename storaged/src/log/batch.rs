@@ -60,6 +60,9 @@ pub enum Record {
     },
     /// All dropped replicas. Follows each checkpoint, unless the list is empty. Added in format level 1.
     Dropped(Vec<(GroupId, ReplicaId)>),
+    /// In the first shard's log, further shards that have a log (LOG-14). The whole list follows each checkpoint, unless
+    /// it is empty. Added in format level 5.
+    Shards(Vec<u16>),
 }
 
 /// A change to one group's log or to the node records.

@@ -92,6 +92,8 @@ pub struct Index {
     pub records: BTreeMap<String, NodeRecord>,
     /// Dropped replicas, whose ids must never be reused (RAFT-5).
     pub dropped: BTreeSet<(GroupId, ReplicaId)>,
+    /// The further shards that have a log, if this is the first shard's log (LOG-14).
+    pub shards: BTreeSet<u16>,
     /// The last operation (LOG-6).
     pub last: Option<OperationId>,
     live: LiveBytes,
@@ -151,6 +153,7 @@ impl Index {
             Record::Installed { group, upto, discard_later } => self.installed(group, upto, discard_later)?,
             Record::Mark => {}
             Record::Dropped(dropped) => self.dropped.extend(dropped),
+            Record::Shards(shards) => self.shards.extend(shards),
         }
         Ok(())
     }
@@ -389,6 +392,9 @@ impl Index {
         let mut records = vec![Record::Checkpoint(self.build_checkpoint())];
         if !self.dropped.is_empty() {
             records.push(Record::Dropped(self.dropped.iter().copied().collect()));
+        }
+        if !self.shards.is_empty() {
+            records.push(Record::Shards(self.shards.iter().copied().collect()));
         }
         records
     }

@@ -2,31 +2,29 @@
 
 use mareedb_ipc::{Cell, LogEnd, StatusPageWriter};
 use parking_lot::Mutex;
-use std::sync::Arc;
 
 /// The last acknowledged batch of each log. It is stored on the status page, which outlives this process, so that a
 /// successor that recovers fewer batches detects the loss (LOG-3).
-#[derive(Clone)]
-pub struct Acknowledged {
+pub(super) struct Acknowledged {
     status_page: StatusPageWriter,
-    batches: Arc<Mutex<Vec<LogEnd>>>,
+    batches: Mutex<Vec<LogEnd>>,
 }
 
 impl Acknowledged {
     /// Loads the values that a predecessor left on the status page.
-    pub fn new(status_page: StatusPageWriter) -> Acknowledged {
+    pub(super) fn new(status_page: StatusPageWriter) -> Acknowledged {
         let batches = status_page.reader().read(Cell::LogEnds).unwrap_or_default();
-        Acknowledged { status_page, batches: Arc::new(Mutex::new(batches)) }
+        Acknowledged { status_page, batches: Mutex::new(batches) }
     }
 
     /// Returns a shard's last acknowledged batch, or 0 if unknown.
-    pub fn get(&self, shard: u16) -> u64 {
+    pub(super) fn get(&self, shard: u16) -> u64 {
         let batches = self.batches.lock();
         batches.iter().find(|end| end.shard == shard).map_or(0, |end| end.batch)
     }
 
     /// Records a batch as acknowledged. Call this before the ring's head moves past the batch.
-    pub fn set(&self, shard: u16, batch: u64) {
+    pub(super) fn set(&self, shard: u16, batch: u64) {
         let mut batches = self.batches.lock();
         match batches.iter_mut().find(|end| end.shard == shard) {
             Some(end) if end.batch >= batch => return,

@@ -1,11 +1,12 @@
-//! The thread that applies entries to the state machines, and installs received snapshots.
+//! The threads that apply entries to the state machines, and install received snapshots.
 
+use super::apply_queue::ApplyJob;
 use super::full_disk::FullDisk;
-use super::threads::{ApplyJob, Installed, Request, Shared};
+use super::set::FIRST_SHARD;
+use super::threads::{Installed, Request, Shared};
 use crate::exit::ExitReason;
 use crate::state::StoreError;
 use bytes::Bytes;
-use flume::Receiver;
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::stable::log::{LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
@@ -14,7 +15,7 @@ use mareedb_ipc::world::is_simulated;
 use mareedb_planted::planted;
 use std::time::Duration;
 
-/// Multiple of `storage.unflushed_bytes_max` above which the apply thread blocks on a flush.
+/// Multiple of `storage.unflushed_bytes_max` above which an apply thread blocks on a flush.
 const UNFLUSHED_FACTOR: u64 = 4;
 /// Maximum size of a response, excluding its outcomes.
 const RESPONSE_EXTRA_BYTES: usize = 256;
@@ -25,14 +26,19 @@ const APPLY_BYTES_MAX: usize = 1 << 20;
 /// Delay before a large delete is applied again after the disk was full.
 const FULL_DISK_RETRY: Duration = Duration::from_secs(10);
 
-pub(super) fn serve(shared: &Shared, jobs: &Receiver<ApplyJob>) -> Result<(), ExitReason> {
-    jobs.iter().try_for_each(|job| serve_one(shared, job))
+pub(super) fn serve(shared: &Shared) -> Result<(), ExitReason> {
+    let mut finished = None;
+    while let Some((group, job)) = shared.applies.next(finished) {
+        serve_one(shared, group, job)?;
+        finished = Some(group);
+    }
+    Ok(())
 }
 
-pub(super) fn serve_one(shared: &Shared, job: ApplyJob) -> Result<(), ExitReason> {
+pub(super) fn serve_one(shared: &Shared, group: GroupId, job: ApplyJob) -> Result<(), ExitReason> {
     match job {
         ApplyJob::Request(request) => serve_request(shared, request),
-        ApplyJob::Drop(group, replica) => {
+        ApplyJob::Drop(replica) => {
             shared.store.drop_replica(group, replica)?;
             tracing::info!(%group, %replica, "dropped the replica");
             shared.report(|reports| reports.replica_dropped = true);
@@ -43,6 +49,7 @@ pub(super) fn serve_one(shared: &Shared, job: ApplyJob) -> Result<(), ExitReason
 
 fn serve_request(shared: &Shared, request: Request) -> Result<(), ExitReason> {
     execute(shared, request)?;
+    announce_partitions(shared);
     let is_awaited = {
         let mut reports = shared.reports.lock();
         reports.applies_done += 1;
@@ -54,12 +61,27 @@ fn serve_request(shared: &Shared, request: Request) -> Result<(), ExitReason> {
     Ok(())
 }
 
+/// Wakes the first shard if it has to tell consensusd that the partitions have changed.
+fn announce_partitions(shared: &Shared) {
+    if shared.store.partitions_changed() {
+        shared.set.mailbox(FIRST_SHARD).doorbell.ring();
+    }
+}
+
 fn execute(shared: &Shared, request: Request) -> Result<(), ExitReason> {
     let Request { number: request, body } = request;
     match body {
         StorageRequest::Apply { group, results_from, upto } => {
             let body = apply_entries(shared, group, results_from, upto)?;
             shared.responder.respond(request, body);
+        }
+        // The new state would not be recorded in the log that holds the replica.
+        StorageRequest::FinishInstall { group, .. }
+        | StorageRequest::FinishRebuild { group, .. }
+        | StorageRequest::CloneFromParent { group, .. }
+            if !shared.log.lock().index.groups.contains_key(&group) =>
+        {
+            shared.respond(request, Err(StoreError::NoReplica(group)));
         }
         StorageRequest::FinishInstall { group, install, meta } => {
             let installed = shared.store.finish_install(group, install, &meta);
@@ -180,19 +202,19 @@ fn apply_entries(
             // Fast writes could use up the reserve between two periodic updates.
             crate::status_page::update_space(&shared.status_page, &shared.store, shared.store.dir());
         }
-        if unflushed > UNFLUSHED_FACTOR * shared.unflushed_bytes_max {
+        let limit = UNFLUSHED_FACTOR * shared.unflushed_bytes_max;
+        // LIVE-14: a group waits only for its own flush, and only if it has contributed to the excess.
+        if unflushed > limit && shared.store.exceeds_share(group, limit) {
             // Apply backpressure, because the flush thread is falling behind. Waiting for space on a full disk would
             // not help. The unflushed data is bounded by the log, which cannot grow either, and by the data that it
             // supersedes.
-            if let Err(error) = shared.store.flush_all()
+            if let Err(error) = shared.store.flush(group)
                 && !error.is_disk_full()
             {
                 return Err(error.into());
             }
         }
-        if shared.store.partitions_changed() {
-            shared.doorbell.ring();
-        }
+        announce_partitions(shared);
         let new = from.saturating_sub(next).min(entries.len() as u64);
         shared.status_page.add(Gauge::Applied, new);
     }

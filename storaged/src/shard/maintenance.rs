@@ -26,7 +26,7 @@ const COMPACTION_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) fn run(shared: &Shared, jobs: &Receiver<MaintenanceJob>) -> Result<(), ExitReason> {
     let (mut maintainer, mut replay_time) = (Maintainer::new(), Duration::ZERO);
     loop {
-        let is_busy = std::mem::replace(&mut replay_time, shared.store.replay_time()) != replay_time;
+        let is_busy = std::mem::replace(&mut replay_time, shared.replicas().replay_time()) != replay_time;
         match jobs.recv_timeout(if is_busy { BUSY_CHECK_INTERVAL } else { CHECK_INTERVAL }) {
             Ok(job) => maintainer.serve(shared, job)?,
             Err(RecvTimeoutError::Timeout) => {}
@@ -69,7 +69,7 @@ impl Maintainer {
                 }
             }
             MaintenanceJob::Finish => {
-                match shared.store.flush_all() {
+                match shared.store.flush_selected(shared.replicas()) {
                     // The next startup reapplies the unflushed entries from the log.
                     Err(error) if error.is_disk_full() => {
                         self.flush_full.report(true, format_args!("final flush: {error}"));
@@ -102,14 +102,17 @@ impl Maintainer {
         if self.requests.is_empty() {
             self.requests_full.report(false, format_args!("snapshots"));
         }
-        let unflushed = shared.store.unflushed_bytes();
+        let replicas = shared.replicas();
+        let (unflushed, share) = (replicas.unflushed_bytes(), shared.unflushed_bytes_max / shared.store.logs());
         let elapsed = now().saturating_duration_since(self.last_flush);
-        let due = elapsed > FLUSH_INTERVAL && unflushed > shared.unflushed_bytes_max / 8;
+        let due = elapsed > FLUSH_INTERVAL && unflushed > share / 8;
+        // A shard may use the budget that the others leave.
+        let is_over_budget = unflushed > share && shared.store.unflushed_bytes() > shared.unflushed_bytes_max;
         // Flushing hundreds of trees takes long, and must leave the disk to the log at least half of the time.
-        let is_slow_to_replay = shared.store.replay_time() > REPLAY_TIME_MAX && elapsed > 2 * self.last_flush_duration;
-        if due || is_slow_to_replay || unflushed > shared.unflushed_bytes_max {
+        let is_slow_to_replay = replicas.replay_time() > REPLAY_TIME_MAX && elapsed > 2 * self.last_flush_duration;
+        if due || is_slow_to_replay || is_over_budget {
             self.last_flush = now();
-            let flushed = shared.store.flush_all();
+            let flushed = shared.store.flush_selected(replicas);
             self.last_flush_duration = now().saturating_duration_since(self.last_flush);
             match flushed {
                 // The status page reports the free space, and the next call retries.
@@ -155,7 +158,7 @@ pub(super) fn compact(shared: &Shared, jobs: &Receiver<Never>) -> Result<(), Exi
 
 /// Runs one round of compaction, and returns whether there was any work.
 pub(super) fn compact_once(shared: &Shared, full: &mut FullDisk) -> Result<bool, ExitReason> {
-    match shared.store.maintain() {
+    match shared.store.maintain_selected(|| shared.replicas()) {
         Err(error) if error.is_disk_full() => {
             full.report(true, format_args!("maintenance: {error}"));
             Ok(false)

@@ -1,6 +1,9 @@
 //! A shard consists of the task that owns a log, and its worker threads. The task runs on an io_uring executor. If
 //! io_uring is unavailable, it runs on a dedicated thread and delegates writes to other threads.
 //!
+//! Each replica belongs to the shard whose log holds it, and only that shard applies its entries, flushes it and compacts
+//! it (ADR 62). The shards share the store, so any of them can read any replica.
+//!
 //! The ring from consensusd is one ordered stream. Operations that arrive together are written as one batch. The ring's
 //! head acknowledges a message by moving past it, once everything logged up to that message is durable. Requests are
 //! dispatched when the head reaches them, so that they see and apply only durable entries.
@@ -11,34 +14,42 @@
 
 mod acknowledged;
 mod apply;
+mod apply_queue;
 mod full_disk;
+mod gauges;
 mod integrity_checks;
 mod main_loop;
 mod maintenance;
 pub(super) mod open;
 mod responses;
 mod segment_files;
+pub(super) mod set;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulated;
 mod threads;
+mod unused;
 mod writer;
 
 pub use crate::exit::ExitReason;
-pub use acknowledged::Acknowledged;
-pub use responses::Responder;
 
 use crate::io::StdDisk;
 use crate::log::Log;
 use crate::state::Store;
 use futures::channel::mpsc;
 use glommio::{LocalExecutorBuilder, Placement};
+use main_loop::ShardLoop;
 use main_loop::run::{Executor, Runtime, Thread};
 use mareedb_config::{Config, StorageIo};
+use mareedb_ipc::wire::storage::FromStorage;
 use mareedb_ipc::{Doorbell, ExitCode, Gauge, Receiver, StatusPageWriter};
-use parking_lot::Mutex;
-use std::path::{Path, PathBuf};
+use nix::sched::{CpuSet, sched_setaffinity};
+use nix::unistd::Pid;
+use open::LogSource;
+use responses::Responder;
+use set::ShardSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicU64;
+use threads::Shared;
 use writer::BatchWriter;
 
 /// The log target that the executor uses only to report a failed disk probe. The writer makes that probe fail on
@@ -46,106 +57,96 @@ use writer::BatchWriter;
 pub const PROBE_LOG_TARGET: &str = "glommio::reactor";
 
 /// The resources that a shard is started with.
-pub struct Parts {
-    /// The shard's number, which identifies its log channel.
-    pub number: u16,
+pub(crate) struct Parts {
+    pub(crate) source: LogSource,
     /// The ring from consensusd.
-    pub receiver: Receiver,
-    /// Sends responses to consensusd.
-    pub responder: Arc<Responder>,
-    /// The ringing end of the shard's doorbell, for the threads.
-    pub ringer: Arc<Doorbell>,
-    /// State machines, shared by all shards.
-    pub store: Store,
-    /// The opened log.
-    pub log: Log,
-    /// The directory of the log's segments.
-    pub log_dir: PathBuf,
-    /// The node's settings.
-    pub config: Config,
-    /// The status page of this process.
-    pub status_page: StatusPageWriter,
-    /// The last acknowledged batch of each log.
-    pub acknowledged: Acknowledged,
+    receiver: Receiver,
+    responder: Arc<Responder>,
+    store: Store,
+    config: Config,
+    status_page: StatusPageWriter,
+    set: Arc<ShardSet>,
     /// Number of main loop iterations, which serves as proof of liveness.
-    pub turns: Arc<AtomicU64>,
-    /// Set to request that the shard stops.
-    pub stop: Arc<AtomicBool>,
+    pub(crate) turns: Arc<AtomicU64>,
 }
 
-/// Runs the shard on this thread until it exits. The shard sleeps on `doorbell` when idle.
-pub fn run(parts: Parts, doorbell: Doorbell) -> ExitReason {
-    match parts.config.storage.io {
-        StorageIo::Threads => on_threads(parts, doorbell),
-        StorageIo::Auto | StorageIo::IoUring => on_io_uring(parts, doorbell),
+impl Parts {
+    /// Tells consensusd that this run of the shard has started.
+    fn announce(&self) {
+        self.responder.send(&FromStorage::Up { attachment: self.responder.attachment() });
     }
 }
 
-fn on_io_uring(parts: Parts, doorbell: Doorbell) -> ExitReason {
-    let executor = LocalExecutorBuilder::new(Placement::Unbound).io_memory(1 << 20).ring_depth(128).make();
-    let executor = match executor {
+/// Runs the shard on this thread until it exits. `log` is `None` if the shard has none yet. The shard sleeps on
+/// `doorbell` when idle.
+pub(crate) fn run(mut parts: Parts, log: Option<Log>, doorbell: Doorbell) -> ExitReason {
+    pin(&parts);
+    let executor = match make_executor(parts.config.storage.io) {
         Ok(executor) => executor,
-        Err(error)
-            if parts.config.storage.io == StorageIo::Auto
-                && exit_code_without_executor(error.raw_os_error()) == ExitCode::OsUnfit =>
-        {
-            tracing::warn!(%error, "io_uring has become unavailable since the node started; \
-                 falling back to threads for log writes");
-            return on_threads(parts, doorbell);
-        }
-        Err(error) => {
-            return ExitReason::Failed(
-                exit_code_without_executor(error.raw_os_error()),
-                format!("cannot create an io_uring executor: {error}; see docs/install.md"),
-            );
-        }
+        Err(exit_reason) => return exit_reason,
     };
-    parts.status_page.set(Gauge::UsesIoThreads, 0);
-    executor.run(async move {
-        // Multiple wake-ups are coalesced.
-        let (wake, written) = mpsc::channel(1);
-        let writer = writer::uring::Writer::new(StdDisk::unlocked(&parts.log_dir), wake);
-        run_on(parts, writer, Executor { doorbell, written, is_fast: false }).await
-    })
-}
-
-fn on_threads(parts: Parts, doorbell: Doorbell) -> ExitReason {
-    parts.status_page.set(Gauge::UsesIoThreads, 1);
-    let disk = StdDisk::unlocked(&parts.log_dir);
-    match writer::threads::Writer::new(disk, &parts.ringer) {
+    parts.status_page.set(Gauge::UsesIoThreads, u64::from(executor.is_none()));
+    parts.announce();
+    let log = match log.map_or_else(|| unused::await_log(&mut parts, &doorbell), Ok) {
+        Ok(log) => log,
+        Err(exit_reason) => return exit_reason,
+    };
+    let disk = StdDisk::unlocked(&parts.source.dir);
+    if let Some(executor) = executor {
+        return executor.run(async move {
+            // Multiple wake-ups are coalesced.
+            let (wake, written) = mpsc::channel(1);
+            let writer = writer::uring::Writer::new(disk, wake);
+            run_on(parts, log, writer, Executor { doorbell, written, is_fast: false }).await
+        });
+    }
+    let writer = writer::threads::Writer::new(disk, &parts.set.mailbox(parts.source.shard).doorbell);
+    match writer {
         // The future never waits for another task, so `block_on` is sufficient.
-        Ok(writer) => futures::executor::block_on(run_on(parts, writer, Thread(doorbell))),
+        Ok(writer) => futures::executor::block_on(run_on(parts, log, writer, Thread(doorbell))),
         Err(error) => ExitReason::spawn_failed(&error),
     }
 }
 
-async fn run_on(parts: Parts, writer: impl BatchWriter, runtime: impl Runtime) -> ExitReason {
-    let shared = threads::Shared {
-        store: parts.store,
-        log: Arc::new(Mutex::new(parts.log)),
-        responder: parts.responder,
-        doorbell: parts.ringer,
-        status_page: parts.status_page,
-        unflushed_bytes_max: parts.config.storage.unflushed_bytes_max,
-        disk: disk_at(&parts.log_dir),
-        log_dir: parts.log_dir,
-        reports: Arc::default(),
+/// Pins this thread to the shard's core, if it has one. The shard's other threads inherit that.
+fn pin(parts: &Parts) {
+    let shard = parts.source.shard;
+    let Some(core) = parts.config.shard_core(shard) else {
+        return;
     };
+    let mut cores = CpuSet::new();
+    // The supervisor has checked the core, but the node's cpuset may have changed since.
+    if let Err(error) = cores.set(core).and_then(|()| sched_setaffinity(Pid::from_raw(0), &cores)) {
+        tracing::warn!(shard, core, %error, "cannot pin the shard to its core in storage.shard_cores; it runs unpinned");
+    }
+}
+
+/// Creates the shard's io_uring executor, or returns `None` if threads write the log.
+fn make_executor(io: StorageIo) -> Result<Option<glommio::LocalExecutor>, ExitReason> {
+    if io == StorageIo::Threads {
+        return Ok(None);
+    }
+    let error = match LocalExecutorBuilder::new(Placement::Unbound).io_memory(1 << 20).ring_depth(128).make() {
+        Ok(executor) => return Ok(Some(executor)),
+        Err(error) => error,
+    };
+    let exit = exit_code_without_executor(error.raw_os_error());
+    if io == StorageIo::Auto && exit == ExitCode::OsUnfit {
+        tracing::warn!(%error, "io_uring has become unavailable since the node started; \
+             falling back to threads for log writes");
+        return Ok(None);
+    }
+    Err(ExitReason::Failed(exit, format!("cannot create an io_uring executor: {error}; see docs/install.md")))
+}
+
+async fn run_on(parts: Parts, log: Log, writer: impl BatchWriter, runtime: impl Runtime) -> ExitReason {
+    let shared = Shared::new(&parts, log);
     let threads = match threads::start(&shared) {
         Ok(threads) => threads,
         Err(error) => return ExitReason::spawn_failed(&error),
     };
-    let loop_parts = main_loop::ShardLoopParts {
-        number: parts.number,
-        receiver: parts.receiver,
-        config: parts.config,
-        acknowledged: parts.acknowledged,
-        turns: parts.turns,
-        stop: parts.stop,
-        threads,
-        writer,
-    };
-    let exit_reason = main_loop::ShardLoop::new(&shared, loop_parts).run(runtime).await;
+    let exit_reason = ShardLoop::new(&shared, parts, threads, writer).run(runtime, &shared).await;
+    shared.applies.close();
     if matches!(exit_reason, ExitReason::Stopped | ExitReason::Failed(ExitCode::LogDamaged, _)) {
         // The next storaged must find any damage at startup (LOG-3), and an earlier release would never remove hints.
         let _ = StdDisk::unlocked(&shared.log_dir).remove_hints();
@@ -160,12 +161,6 @@ fn exit_code_without_executor(executor_error: Option<i32>) -> ExitCode {
         Some(libc::ENOMEM | libc::EMFILE | libc::ENFILE | libc::EAGAIN) => ExitCode::Failed,
         _ => ExitCode::OsUnfit,
     }
-}
-
-/// Returns a factory that gives each thread its own handle to the log's disk.
-fn disk_at(log_dir: &Path) -> threads::Disks {
-    let log_dir = log_dir.to_owned();
-    Arc::new(move || Box::new(StdDisk::unlocked(&log_dir)))
 }
 
 #[cfg(test)]

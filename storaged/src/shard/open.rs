@@ -1,22 +1,26 @@
-//! Opens a shard's log at startup.
+//! Opens the logs of all shards at startup, and creates further logs later.
 
-use super::Responder;
+use super::Parts;
 use super::full_disk::FullDisk;
+use super::responses::Responder;
 use super::segment_files::FULL_DISK_RETRY;
+use super::set::{FIRST_SHARD, ShardSet};
+use super::threads::Disks;
 use crate::consistency;
 use crate::exit::ExitReason;
-use crate::io::{Disk, StdDisk};
+use crate::io::StdDisk;
 use crate::log::recover::LogError;
 use crate::log::{Log, LogOptions, Unsealed};
 use crate::state::{Store, StoreOptions};
 use mareedb_config::Config;
 use mareedb_ipc::wire::stable::command::Rules;
-use mareedb_ipc::{ExitCode, Gauge, StatusPageWriter};
-use nix::sys::signalfd::SignalFd;
-use std::cell::{Cell, RefCell};
+use mareedb_ipc::world::is_simulated;
+use mareedb_ipc::{Channel, ExitCode, Inheritance, Role};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
-use std::time::Instant;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 pub(crate) fn store_options(config: &Config) -> StoreOptions {
     StoreOptions {
@@ -28,81 +32,161 @@ pub(crate) fn store_options(config: &Config) -> StoreOptions {
     }
 }
 
-pub(crate) fn log_options(config: &Config, responder: &Responder, acknowledged: u64) -> LogOptions {
-    LogOptions {
-        segment_bytes: config.storage.segment_bytes,
-        cache_bytes_max: usize::try_from(config.storage.log_cache_bytes / 2).unwrap_or(usize::MAX),
-        writer: responder.attachment(),
-        acknowledged,
+/// The location of a shard's log, and the options with which it is opened.
+pub(crate) struct LogSource {
+    pub(crate) shard: u16,
+    pub(super) dir: PathBuf,
+    pub(super) disk: Disks,
+    pub(super) options: LogOptions,
+}
+
+impl LogSource {
+    /// Converts a log error into an exit reason that names the log directory.
+    pub(super) fn failure(&self, error: impl Into<LogError>) -> ExitReason {
+        match ExitReason::from(error.into()) {
+            ExitReason::Failed(ExitCode::LogDamaged, reason) => {
+                consistency::incomplete(ExitCode::LogDamaged, &self.dir, &reason)
+            }
+            ExitReason::Failed(exit, reason) => ExitReason::Failed(exit, format!("{}: {reason}", self.dir.display())),
+            other => other,
+        }
     }
 }
 
-/// Opens the log in `log_dir`. If the disk has no space for a new segment, reports that on the status page and waits
-/// for space or a signal.
-pub(crate) fn open_shard_log(
-    log_dir: &Path,
-    options: LogOptions,
-    store: &Store,
-    status_page: &StatusPageWriter,
-    signals: &SignalFd,
-) -> Result<Log, ExitReason> {
-    let mut disk = StdDisk::open(log_dir).map_err(|error| log_exit_reason(log_dir, LogError::Io(error)))?;
-    if options.acknowledged == 0 {
-        // LOG-12: the directory may have been copied or changed while the node was stopped.
-        disk.remove_hints().map_err(|error| log_exit_reason(log_dir, LogError::Io(error)))?;
+/// The steps of opening a log that differ between real and simulated disks.
+pub(crate) trait LogFiles: Sync {
+    /// Returns a factory of handles to a shard's files.
+    fn disk(&self, shard: u16) -> Disks;
+    /// Recovers a log without changing it. A log that does not exist yet is empty.
+    fn read(&self, source: &LogSource) -> Result<Unsealed, ExitReason>;
+    /// Makes a recovered log writable.
+    fn seal(&self, source: &LogSource, log: Unsealed) -> Result<Log, ExitReason>;
+}
+
+/// The logs in the data directory.
+pub(crate) struct DirectoryFiles<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) set: &'a ShardSet,
+    /// Called regularly while the work progresses.
+    pub(crate) beat: &'a (dyn Fn() + Sync),
+    /// Returns whether to stop waiting for disk space.
+    pub(crate) is_stopping: &'a (dyn Fn() -> bool + Sync),
+}
+
+impl LogFiles for DirectoryFiles<'_> {
+    fn disk(&self, shard: u16) -> Disks {
+        let dir = self.config.log_dir(shard);
+        Arc::new(move || Box::new(StdDisk::unlocked(&dir)))
     }
-    let beat = || status_page.heartbeat();
-    beat();
-    let (full, stopped) = (RefCell::new(FullDisk::default()), Cell::new(false));
-    let wait_for_space = |error: &io::Error| {
-        let message = format_args!("{}: cannot create a log segment: {error}", log_dir.display());
-        full.borrow_mut().report(true, message);
-        status_page.set(Gauge::LogFull, 1);
-        std::thread::sleep(FULL_DISK_RETRY);
-        beat();
-        stopped.set(matches!(signals.read_signal(), Ok(Some(_))));
-        !stopped.get()
+
+    fn read(&self, source: &LogSource) -> Result<Unsealed, ExitReason> {
+        let mut disk = StdDisk::open(&source.dir).map_err(|error| source.failure(error))?;
+        if source.options.acknowledged == 0 {
+            // LOG-12: the directory may have been copied or changed while the node was stopped.
+            disk.remove_hints().map_err(|error| source.failure(error))?;
+        }
+        (self.beat)();
+        Unsealed::read(&mut disk, source.options, self.beat).map_err(|error| source.failure(error))
+    }
+
+    /// If the disk has no space for a new segment, reports that on the status page and waits for space.
+    fn seal(&self, source: &LogSource, log: Unsealed) -> Result<Log, ExitReason> {
+        let (full, dir) = (RefCell::new(FullDisk::default()), source.dir.display());
+        let wait_for_space = |error: &io::Error| {
+            full.borrow_mut().report(true, format_args!("{dir}: cannot create a log segment: {error}"));
+            self.set.gauges.set_full(source.shard, true);
+            std::thread::sleep(FULL_DISK_RETRY);
+            (self.beat)();
+            !(self.is_stopping)()
+        };
+        let log = log.seal(&mut *(source.disk)(), self.beat, &wait_for_space).map_err(|error| match error {
+            LogError::Io(error) if crate::disk_error::is_full(&error) && (self.is_stopping)() => ExitReason::Stopped,
+            error => source.failure(error),
+        })?;
+        full.borrow_mut().report(false, format_args!("{dir}"));
+        Ok(log)
+    }
+}
+
+/// Attaches to the rings of all shards, and opens the logs that exist.
+pub(crate) fn open_shards(
+    inheritance: &mut Inheritance,
+    config: &Config,
+    store: &Store,
+    set: &Arc<ShardSet>,
+    files: &dyn LogFiles,
+) -> Result<Vec<(Parts, Option<Log>)>, ExitReason> {
+    let mut shards = Vec::new();
+    for shard in 0..inheritance.topology().shards {
+        let responder = Responder::new(inheritance.sender(Role::Consensus, Channel::Log(shard)));
+        let options = LogOptions {
+            segment_bytes: config.storage.segment_bytes,
+            cache_bytes_max: usize::try_from(config.storage.log_cache_bytes / 2).unwrap_or(usize::MAX),
+            writer: responder.attachment(),
+            acknowledged: set.acknowledged.get(shard),
+        };
+        shards.push(Parts {
+            source: LogSource { shard, dir: config.log_dir(shard), disk: files.disk(shard), options },
+            receiver: inheritance.receiver(Role::Consensus, Channel::Log(shard)),
+            responder: Arc::new(responder),
+            store: store.clone(),
+            config: config.clone(),
+            status_page: inheritance.status_page(),
+            set: set.clone(),
+            turns: Arc::default(),
+        });
+    }
+    let mut existing = Vec::new();
+    for Parts { source, .. } in &shards {
+        if source.shard == FIRST_SHARD || (source.disk)().has_segments().map_err(|error| source.failure(error))? {
+            existing.push(source);
+        }
+    }
+    let mut logs = open_logs(existing, config, store, files)?;
+    let with_log = |parts: Parts| {
+        let log = logs.remove(&parts.source.shard);
+        (parts, log)
     };
-    let started = Instant::now();
-    let log = open_log(&mut disk, options, store, log_dir, &beat, &wait_for_space);
-    let log = log.map_err(|exit_reason| if stopped.get() { ExitReason::Stopped } else { exit_reason })?;
-    full.borrow_mut().report(false, format_args!("{}", log_dir.display()));
-    tracing::info!(took_ms = started.elapsed().as_millis(), batches = log.durable(), "recovered the log");
+    Ok(shards.into_iter().map(with_log).collect())
+}
+
+/// Opens logs, checks that they are consistent with each other and with the state machines, and completes the steps
+/// that a crash has interrupted.
+fn open_logs(
+    sources: Vec<&LogSource>,
+    config: &Config,
+    store: &Store,
+    files: &dyn LogFiles,
+) -> Result<BTreeMap<u16, Log>, ExitReason> {
+    let unsealed = in_parallel(sources, |source| Ok((source, files.read(source)?)))?;
+    let recovered: BTreeMap<u16, &Log> = unsealed.iter().map(|(source, log)| (source.shard, log.log())).collect();
+    consistency::check_shards(&recovered, config)?;
+    for (source, log) in &unsealed {
+        for (group, state) in &log.index().groups {
+            store.resume(*group, state.purged)?;
+        }
+        consistency::check(store, log.index(), &source.dir)?;
+    }
+    consistency::check_orphans(store, &recovered, config)?;
+    let logs = in_parallel(unsealed, |(source, log)| Ok((source.shard, files.seal(source, log)?)))?;
+    // Complete all drops first, because another log may have a later replica of the same group.
+    for (group, replica) in logs.iter().flat_map(|(_, log)| &log.index.dropped) {
+        store.drop_replica(*group, *replica)?;
+    }
+    logs.iter().try_for_each(|(_, log)| complete_replicas(store, log))?;
+    consistency::drop_unlogged(store, &logs.iter().map(|(_, log)| log))?;
+    Ok(logs.into_iter().collect())
+}
+
+/// Creates the log of a shard that had none at startup.
+pub(super) fn create_log(source: &LogSource, files: &dyn LogFiles) -> Result<Log, ExitReason> {
+    let log = files.seal(source, files.read(source)?)?;
+    tracing::info!(shard = source.shard, "created a log");
     Ok(log)
 }
 
-/// Converts a log error into an exit reason that names the log directory.
-fn log_exit_reason(log_dir: &Path, error: LogError) -> ExitReason {
-    match ExitReason::from(error) {
-        ExitReason::Failed(ExitCode::LogDamaged, reason) => {
-            consistency::incomplete(ExitCode::LogDamaged, log_dir, &reason)
-        }
-        ExitReason::Failed(exit, reason) => ExitReason::Failed(exit, format!("{}: {reason}", log_dir.display())),
-        other => other,
-    }
-}
-
-/// Opens a log, checks that it is consistent with the state machines, and creates the replicas that exist only in the
-/// log.
-pub(crate) fn open_log(
-    disk: &mut dyn Disk,
-    options: LogOptions,
-    store: &Store,
-    log_dir: &Path,
-    beat: &dyn Fn(),
-    wait_for_space: &dyn Fn(&io::Error) -> bool,
-) -> Result<Log, ExitReason> {
-    let to_exit_reason = |error| log_exit_reason(log_dir, error);
-    let unsealed = Unsealed::read(disk, options, beat).map_err(to_exit_reason)?;
-    for (group, state) in &unsealed.index().groups {
-        store.resume(*group, state.purged)?;
-    }
-    consistency::check(store, unsealed.index(), log_dir)?;
-    let log = unsealed.seal(disk, beat, wait_for_space).map_err(to_exit_reason)?;
-    // Complete drops that a crash interrupted just after they were logged.
-    for (group, replica) in &log.index.dropped {
-        store.drop_replica(*group, *replica)?;
-    }
+/// Creates the replicas that exist only in the log.
+fn complete_replicas(store: &Store, log: &Log) -> Result<(), ExitReason> {
     for (group, state) in log.index.replicas() {
         if !store.has(*group, state.replica) && state.last.is_some() {
             tracing::warn!(%group, dir = %store.dir().display(), "the replica's state is missing; rebuilding it from the log, which has all entries");
@@ -117,5 +201,25 @@ pub(crate) fn open_log(
             store.snapshot_logged(*group, &meta)?;
         }
     }
-    Ok(log)
+    Ok(())
+}
+
+/// Runs `work` for each log on a thread of its own, so that more logs do not make a restart slower.
+fn in_parallel<T: Send, R: Send>(
+    items: Vec<T>,
+    work: impl Fn(T) -> Result<R, ExitReason> + Sync,
+) -> Result<Vec<R>, ExitReason> {
+    if items.len() == 1 || is_simulated() {
+        return items.into_iter().map(work).collect();
+    }
+    let work = &work;
+    std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for item in items {
+            let thread = std::thread::Builder::new().spawn_scoped(scope, move || work(item));
+            threads.push(thread.map_err(|error| ExitReason::spawn_failed(&error))?);
+        }
+        let results = threads.into_iter().map(|thread| thread.join());
+        results.map(|result| result.unwrap_or_else(|it| Err(ExitReason::panicked("opening a log", &*it)))).collect()
+    })
 }

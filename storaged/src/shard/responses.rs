@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 /// The sending end of the ring to consensusd, with a backlog of messages that wait for space. The number of outstanding
 /// consensusd requests bounds the backlog.
-pub struct Responder(Mutex<Inner>);
+pub(super) struct Responder(Mutex<Inner>);
 
 struct Inner {
     sender: Sender,
@@ -17,17 +17,17 @@ struct Inner {
 
 impl Responder {
     /// Wraps the sending end of the ring.
-    pub fn new(sender: Sender) -> Responder {
+    pub(super) fn new(sender: Sender) -> Responder {
         Responder(Mutex::new(Inner { sender, waiting: Backlog::default(), error: None }))
     }
 
     /// Returns the attachment number, which identifies this run of storaged.
-    pub fn attachment(&self) -> u64 {
+    pub(super) fn attachment(&self) -> u64 {
         self.0.lock().sender.attachment()
     }
 
     /// Sends a message, or queues it until the ring has space.
-    pub fn send(&self, message: &FromStorage) {
+    pub(super) fn send(&self, message: &FromStorage) {
         self.push(Encoded::of(message));
     }
 
@@ -49,7 +49,7 @@ impl Responder {
     }
 
     /// Sends the response to the given request.
-    pub fn respond(&self, request: u64, body: StorageResponse) {
+    pub(super) fn respond(&self, request: u64, body: StorageResponse) {
         let mut encoded = Encoded::of(&FromStorage::Response { request, body });
         let max = self.message_max();
         if encoded.len() > max {
@@ -64,7 +64,7 @@ impl Responder {
     }
 
     /// Returns the maximum size of a ring message.
-    pub fn message_max(&self) -> usize {
+    pub(super) fn message_max(&self) -> usize {
         self.0.lock().sender.max_message()
     }
 
@@ -72,7 +72,7 @@ impl Responder {
     ///
     /// # Errors
     /// Returns an error if the ring is corrupt.
-    pub fn flush(&self) -> Result<bool, RingError> {
+    pub(super) fn flush(&self) -> Result<bool, RingError> {
         let mut inner = self.0.lock();
         if let Some(error) = inner.error.take() {
             return Err(error);

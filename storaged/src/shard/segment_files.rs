@@ -7,7 +7,6 @@ use crate::exit::{ExitReason, exit_code_of};
 use crate::io::Disk;
 use crate::log::FileWork;
 use flume::Receiver;
-use mareedb_ipc::Gauge;
 use std::time::Duration;
 
 /// Delay between retries on a full disk.
@@ -39,7 +38,7 @@ pub(super) fn serve_one(
     match result {
         Ok(()) if prepares => {
             full.report(false, format_args!("{at}"));
-            shared.status_page.set(Gauge::LogFull, 0);
+            shared.set.gauges.set_full(shared.shard, false);
             shared.log.lock().prepared();
             shared.doorbell.ring();
         }
@@ -48,7 +47,7 @@ pub(super) fn serve_one(
             // No data is lost, because records that wait for the segment are not acknowledged. The status page reports
             // a stalled disk. The log later prepares the segment again, from a spare file if there is one by then.
             full.report(true, format_args!("{at}: {work:?}: {error}"));
-            shared.status_page.set(Gauge::LogFull, 1);
+            shared.set.gauges.set_full(shared.shard, true);
             return Ok(true);
         }
         Err(error) => {

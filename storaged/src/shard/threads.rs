@@ -1,11 +1,11 @@
 //! The shard's worker threads, which do all blocking work. There is one thread for each of these tasks:
 //!
-//! - applying entries ([`apply`])
+//! - applying entries ([`apply`]), with further threads during a long job
 //! - reading the log
 //! - transferring snapshots
 //! - flushing trees ([`maintenance`])
 //! - compacting files ([`maintenance`])
-//! - computing seals and scrubbing files ([`integrity_checks`])
+//! - computing seals and scrubbing files ([`integrity_checks`]), in the first shard for all of them
 //! - creating replicas
 //! - managing segment files ([`segment_files`])
 //!
@@ -14,13 +14,15 @@
 //! The queues are flume channels, on which a waiting thread sleeps immediately. The std and crossbeam channels spin
 //! first, which cost a sixth of a put's CPU time.
 
+use super::apply_queue::ApplyQueue;
 use super::full_disk::FullDisk;
 use super::responses::Responder;
-use super::{apply, integrity_checks, maintenance, segment_files};
+use super::set::{FIRST_SHARD, ShardSet};
+use super::{Parts, apply, integrity_checks, maintenance, segment_files};
 use crate::exit::ExitReason;
 use crate::io::Disk;
 use crate::log::{FileWork, Log, Plan};
-use crate::state::{Store, StoreError};
+use crate::state::{Selection, Store, StoreError};
 use flume::{Receiver, Sender, unbounded};
 use mareedb_ipc::wire::stable::log::{KeyRange, LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
@@ -35,13 +37,6 @@ use std::sync::Arc;
 pub(super) struct Request {
     pub(super) number: u64,
     pub(super) body: StorageRequest,
-}
-
-/// A job for the apply thread.
-pub(super) enum ApplyJob {
-    Request(Request),
-    /// Removes the state of a replica that the log has dropped.
-    Drop(GroupId, ReplicaId),
 }
 
 /// A job for the read thread.
@@ -86,9 +81,13 @@ pub(super) struct Reports {
     pub(super) finished: bool,
     pub(super) replica_created: bool,
     pub(super) replica_dropped: bool,
-    /// Number of requests that the apply thread has completed and reported.
+    /// The shards whose logs the first shard is to list (LOG-14).
+    pub(super) logs_to_list: Vec<u16>,
+    /// Whether the first shard has durably listed this shard's log.
+    pub(super) is_listed: bool,
+    /// Number of requests that the apply threads have completed and reported.
     pub(super) applies_done: u64,
-    /// Whether to wake the main loop when the apply thread completes its next request.
+    /// Whether to wake the main loop when an apply thread completes its next request.
     pub(super) ring_after_apply: bool,
     /// The exit reason of the first thread that failed.
     pub(super) failed: Option<ExitReason>,
@@ -96,7 +95,6 @@ pub(super) struct Reports {
 
 /// The worker threads' job queues. The number of outstanding consensusd requests bounds their length.
 pub(super) struct Threads {
-    pub(super) apply: Sender<ApplyJob>,
     pub(super) read: Sender<ReadJob>,
     pub(super) snapshots: Sender<Request>,
     pub(super) maintenance: Sender<MaintenanceJob>,
@@ -107,12 +105,15 @@ pub(super) struct Threads {
     pub(super) files: Sender<FileWork>,
 }
 
-/// A factory that gives each thread its own handle to the log's disk.
-pub(super) type Disks = Arc<dyn Fn() -> Box<dyn Disk> + Send + Sync>;
+/// A factory that gives each thread its own handle to a log's disk.
+pub type Disks = Arc<dyn Fn() -> Box<dyn Disk> + Send + Sync>;
 
 /// State shared by the worker threads and the main loop.
 #[derive(Clone)]
 pub(super) struct Shared {
+    pub(super) shard: u16,
+    pub(super) set: Arc<ShardSet>,
+    pub(super) applies: Arc<ApplyQueue>,
     pub(super) store: Store,
     pub(super) log: Arc<Mutex<Log>>,
     pub(super) responder: Arc<Responder>,
@@ -126,9 +127,32 @@ pub(super) struct Shared {
 }
 
 impl Shared {
+    pub(super) fn new(parts: &Parts, log: Log) -> Shared {
+        let (source, mailbox) = (&parts.source, parts.set.mailbox(parts.source.shard));
+        Shared {
+            shard: source.shard,
+            set: parts.set.clone(),
+            applies: Arc::default(),
+            store: parts.store.clone(),
+            log: Arc::new(Mutex::new(log)),
+            responder: parts.responder.clone(),
+            doorbell: mailbox.doorbell.clone(),
+            status_page: parts.status_page.clone(),
+            unflushed_bytes_max: parts.config.storage.unflushed_bytes_max,
+            disk: source.disk.clone(),
+            log_dir: source.dir.clone(),
+            reports: mailbox.reports.clone(),
+        }
+    }
+
+    /// Returns the replicas in this shard's log.
+    pub(super) fn replicas(&self) -> Selection {
+        let log = self.log.lock();
+        self.store.select(|group, replica| log.index.groups.get(&group).is_some_and(|it| it.replica == replica))
+    }
+
     pub(super) fn report(&self, change: impl FnOnce(&mut Reports)) {
-        change(&mut self.reports.lock());
-        self.doorbell.ring();
+        self.set.report(self.shard, change);
     }
 
     pub(super) fn disk(&self) -> Box<dyn Disk> {
@@ -146,34 +170,53 @@ impl Shared {
 /// # Errors
 /// Returns an error if a thread cannot be spawned.
 pub(super) fn start(shared: &Shared) -> io::Result<Threads> {
-    fn spawn<T: Send + 'static>(
+    fn with_queue<T: Send + 'static>(
         name: &'static str,
         shared: &Shared,
         serve: fn(&Shared, &Receiver<T>) -> Result<(), ExitReason>,
     ) -> io::Result<Sender<T>> {
         let (queue, jobs) = unbounded();
-        let shared = shared.clone();
-        std::thread::Builder::new().name(name.into()).spawn(move || {
-            let run = std::panic::AssertUnwindSafe(|| serve(&shared, &jobs));
-            let exit_reason =
-                std::panic::catch_unwind(run).unwrap_or_else(|payload| Err(ExitReason::panicked(name, &*payload)));
-            if let Err(reason) = exit_reason {
-                shared.report(|reports| {
-                    reports.failed.get_or_insert(reason);
-                });
-            }
-        })?;
+        spawn(name, shared, move |shared| serve(shared, &jobs))?;
         Ok(queue)
     }
+    start_apply(shared)?;
+    let mut periodic = vec![with_queue("merge", shared, maintenance::compact)?];
+    if shared.shard == FIRST_SHARD {
+        periodic.push(with_queue("audit", shared, integrity_checks::run)?);
+    }
     Ok(Threads {
-        apply: spawn("apply", shared, apply::serve)?,
-        read: spawn("read", shared, read)?,
-        snapshots: spawn("snapshots", shared, snapshots)?,
-        maintenance: spawn("maintenance", shared, maintenance::run)?,
-        periodic: vec![spawn("merge", shared, maintenance::compact)?, spawn("audit", shared, integrity_checks::run)?],
-        create: spawn("make", shared, create)?,
-        files: spawn("files", shared, segment_files::serve)?,
+        read: with_queue("read", shared, read)?,
+        snapshots: with_queue("snapshots", shared, snapshots)?,
+        maintenance: with_queue("maintenance", shared, maintenance::run)?,
+        periodic,
+        create: with_queue("make", shared, create)?,
+        files: with_queue("files", shared, segment_files::serve)?,
     })
+}
+
+/// Starts a thread that serves the shard's [`ApplyQueue`].
+pub(super) fn start_apply(shared: &Shared) -> io::Result<()> {
+    spawn("apply", shared, apply::serve)
+}
+
+/// Starts a thread whose failure is reported to the main loop. In a further shard, its name ends in the shard's number.
+fn spawn(
+    name: &'static str,
+    shared: &Shared,
+    serve: impl FnOnce(&Shared) -> Result<(), ExitReason> + Send + 'static,
+) -> io::Result<()> {
+    let full_name = if shared.shard == FIRST_SHARD { name.to_owned() } else { format!("{name}-{}", shared.shard) };
+    let shared = shared.clone();
+    let thread = std::thread::Builder::new().name(full_name).spawn(move || {
+        let run = std::panic::AssertUnwindSafe(|| serve(&shared));
+        let result = std::panic::catch_unwind(run).unwrap_or_else(|payload| Err(ExitReason::panicked(name, &*payload)));
+        if let Err(reason) = result {
+            shared.report(|reports| {
+                reports.failed.get_or_insert(reason);
+            });
+        }
+    });
+    thread.map(drop)
 }
 
 fn create(shared: &Shared, jobs: &Receiver<CreateReplica>) -> Result<(), ExitReason> {

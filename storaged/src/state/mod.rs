@@ -37,6 +37,7 @@ pub use error::StoreError;
 pub use options::StoreOptions;
 #[cfg(any(feature = "faults", feature = "simulation"))]
 pub use replica::tampering::Divergence;
+pub use store::selection::Selection;
 pub use store::verify::verify_tables;
 pub use store::{Listener, Store};
 

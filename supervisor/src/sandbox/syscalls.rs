@@ -193,6 +193,10 @@ fn allowed(role: Role) -> Result<Rules, Box<dyn Error>> {
             )?,
         ),
     ]);
+    if role == Role::Storage {
+        // A shard may pin only its own thread.
+        rules.insert(libc::SYS_sched_setaffinity, one_of(0, [0])?);
+    }
     Ok(rules)
 }
 

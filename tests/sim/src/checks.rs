@@ -153,7 +153,7 @@ impl Checks {
 
     /// Checks the entries that a node has applied since the last check, and the state digests of its honest replicas.
     pub fn check_applied(&mut self, node: usize, log: &Log, store: &Store) {
-        for (id, ..) in store.replicas() {
+        for (&id, state) in log.index.replicas() {
             let Some((index, digest)) = store.digest(id) else {
                 continue;
             };
@@ -170,9 +170,6 @@ impl Checks {
                     format!("{id}: the state of node{} differs from another node's after entry {index}", node + 1);
                 self.violations.push(Violation { id: "DET-1", message });
             }
-            let Some(state) = log.index.groups.get(&id) else {
-                continue;
-            };
             if from > index {
                 continue;
             }

@@ -3,6 +3,7 @@
 use crate::bft::BftChecks;
 use crate::chains::Chains;
 use crate::checks::{Checks, Violation};
+use crate::disk::LogDisk;
 use crate::executor::{Executor, Process};
 use crate::gateway::{connection_broke, send_frame};
 use crate::network::{ConnectionKey, Network};
@@ -345,9 +346,9 @@ impl Cluster {
         self.world.kill(process);
         match role {
             Role::Storage => {
-                *node.shard.borrow_mut() = None;
+                *node.storage.borrow_mut() = None;
                 // Any part of the writes in flight may have reached the disk.
-                node.disk.with(|disk| disk.crash());
+                node.disk.with_each(|log| log.crash());
                 self.checks.borrow_mut().storage_killed(number);
                 self.chains.borrow_mut().storage_killed(number);
             }
@@ -540,15 +541,15 @@ impl Cluster {
         }
     }
 
-    /// Checks the state of a node's storaged.
-    pub fn observe_storage(&self, number: usize, shard: &SimShard) {
+    /// Checks the state of one of a node's shards.
+    pub fn observe_storage(&self, number: usize, shard: &SimShard, disk: &LogDisk) {
         if self.nodes[number].old.get() && shard.store().level() > 0 {
             let message = format!("node{} does not support the cluster's format level", number + 1);
             self.report_violation("MEM-6", message);
         }
         let (log, store) = (shard.log(), shard.store());
         let mut checks = self.checks.borrow_mut();
-        checks.check_log(number, &log, &self.nodes[number].disk);
+        checks.check_log(number, &log, disk);
         checks.check_applied(number, &log, store);
         if self.plan.partitions.is_some() {
             checks.check_splits(number, store);

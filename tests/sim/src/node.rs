@@ -8,7 +8,7 @@ use crate::tamper::Tampered;
 use mareedb_config::Config;
 use mareedb_ipc::Role;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_storaged::shard::simulated::SimShard;
+use mareedb_storaged::shard::simulated::SimStorage;
 use mareedb_storaged::state::Store;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -31,15 +31,15 @@ pub struct Node {
     plan: Plan,
     /// The rings and status pages, or `None` while the supervisor is down.
     pub memory: RefCell<Option<NodeInProcess>>,
-    /// The disk for the log.
+    /// The disk for the logs.
     pub disk: LogDisk,
     /// The running daemons.
     pub daemons: RefCell<BTreeMap<Role, Process>>,
     runs: RefCell<BTreeMap<Role, u32>>,
     /// The state of gatewayd.
     pub gateway: RefCell<Gateway>,
-    /// The shard of the running storaged.
-    pub shard: RefCell<Option<Rc<RefCell<SimShard>>>>,
+    /// The running storaged.
+    pub storage: RefCell<Option<Rc<RefCell<SimStorage>>>>,
     /// Whether the machine is up. Connections to a machine that is down time out instead of being refused.
     pub machine: Cell<bool>,
     /// Whether the node is lost for the rest of the run.
@@ -76,11 +76,11 @@ impl Node {
             old: Cell::new(plan.old[number]),
             plan: plan.clone(),
             memory: RefCell::new(None),
-            disk: LogDisk::new(seed ^ (number as u64 + 1)),
+            disk: LogDisk::new(seed ^ (number as u64 + 1), plan.topology().shards),
             daemons: RefCell::default(),
             runs: RefCell::default(),
             gateway: RefCell::default(),
-            shard: RefCell::default(),
+            storage: RefCell::default(),
             machine: Cell::new(true),
             lost: Cell::new(false),
             has_bit_rot: Cell::new(false),
@@ -140,7 +140,7 @@ impl Node {
     /// Sets whether the disk is full, in which case no new segments can be created.
     pub fn set_full(&self, full: bool) {
         self.full.set(full);
-        self.disk.with(|disk| {
+        self.disk.with_each(|disk| {
             let taken = disk.used_bytes();
             disk.limit(full.then_some(taken));
         });
@@ -148,7 +148,7 @@ impl Node {
 
     /// Returns the store of the running storaged.
     pub fn store(&self) -> Option<Store> {
-        Some(self.shard.borrow().as_ref()?.borrow().store().clone())
+        Some(self.storage.borrow().as_ref()?.borrow().store().clone())
     }
 
     /// Returns the process of a daemon, or `None` if it is not running.

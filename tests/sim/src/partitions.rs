@@ -28,6 +28,8 @@ const REPLICAS: usize = 3;
 pub struct Partitioned {
     /// Whether `cluster.placement` is `spread`.
     pub spreads: bool,
+    /// `storage.shards`.
+    pub shards: u16,
     /// `cluster.split_bytes`.
     split_bytes: u64,
     /// `cluster.heal_after_ms`.
@@ -44,6 +46,7 @@ impl Partitioned {
         if self.spreads {
             config.cluster.placement = Placement::Spread;
         }
+        config.storage.shards = self.shards.into();
         config.cluster.split_bytes = self.split_bytes;
         config.cluster.heal_after_ms = self.heal_after_ms;
         config.etcd.enabled = self.has_etcd;
@@ -70,6 +73,7 @@ pub fn plan(seed: u64) -> Plan {
         faulty_s: plan.faulty_s.min(45),
         partitions: Some(Partitioned {
             spreads,
+            shards: *Random::of(seed, 62).pick(&[1, 2, 3, 3]),
             split_bytes: if by_size { 16 << 10 } else { 0 },
             heal_after_ms: *rng.pick(&[2_000, 6_000, 600_000]),
             has_etcd: false,

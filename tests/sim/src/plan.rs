@@ -319,7 +319,7 @@ impl Plan {
     pub fn topology(&self) -> Topology {
         let ring = self.ring_bytes;
         Topology {
-            shards: 1,
+            shards: self.partitions.map_or(1, |it| it.shards),
             readers: 1,
             workers: 0,
             sizes: RingSizes {

@@ -183,7 +183,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
     drop(run);
     executor.clear();
     for node in &cluster.nodes {
-        node.shard.borrow_mut().take();
+        node.storage.borrow_mut().take();
     }
     drop(cluster);
     drop(entered);
@@ -426,15 +426,14 @@ impl Run {
             cluster.report_violation("LIVE", message);
         }
         for node in self.usable_nodes() {
-            let Some(shard) = node.shard.borrow().clone() else {
+            let Some(store) = node.store() else {
                 continue;
             };
-            let shard = shard.borrow();
-            for (group, ..) in shard.store().replicas() {
-                if shard.store().is_quarantined(group) {
+            for (group, ..) in store.replicas() {
+                if store.is_quarantined(group) {
                     let message = format!("{group}: node{} is still quarantined", node.number + 1);
                     cluster.report_violation("LIVE", message);
-                } else if let Err(error) = shard.store().recount(group) {
+                } else if let Err(error) = store.recount(group) {
                     let message = format!("{group}: the recount failed on node{}: {error}", node.number + 1);
                     cluster.report_violation("DET-1", message);
                 }
@@ -467,15 +466,13 @@ impl Run {
     fn states(&self) -> Vec<Vec<(GroupId, u64, String)>> {
         self.usable_nodes()
             .map(|node| {
-                let shard = node.shard.borrow().clone();
-                let Some(shard) = shard else {
+                let Some(store) = node.store() else {
                     return Vec::new();
                 };
-                let shard = shard.borrow();
-                let groups = shard.store().replicas().into_iter();
+                let groups = store.replicas().into_iter();
                 groups
                     .filter_map(|(group, ..)| {
-                        let (index, digest) = shard.store().digest(group)?;
+                        let (index, digest) = store.digest(group)?;
                         Some((group, index, digest))
                     })
                     .collect()

@@ -1,23 +1,24 @@
-//! Runs storaged: the real shard, log and state machines, over a simulated disk, with simulated threads.
+//! Runs storaged: the real shards, logs and state machines, over a simulated disk, with simulated threads.
 
 use crate::cluster::Cluster;
+use crate::disk::LogDisk;
 use crate::executor::{Process, yield_now};
 use futures::future::select;
 use mareedb_ipc::world::Timer;
 use mareedb_ipc::{ExitCode, Gauge, Role, StatusPageWriter, Waiter};
 use mareedb_storaged::log::Write;
 use mareedb_storaged::shard::ExitReason;
-use mareedb_storaged::shard::simulated::{RETRY_DELAY, SimShard, Thread, WorkOutcome};
-use std::cell::RefCell;
+use mareedb_storaged::shard::simulated::{Disks, RETRY_DELAY, SimShard, SimStorage, Thread, WorkOutcome};
+use std::cell::{RefCell, RefMut};
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The maximum interval between iterations of the shard's main loop, as in storaged.
+/// The maximum interval between iterations of a shard's main loop, as in storaged.
 const TICK: Duration = Duration::from_millis(40);
-/// The polling interval of the flush thread. It is longer than in storaged, which makes the simulation much faster.
+/// The polling interval of the flush thread. It is longer than in shard, which makes the simulation much faster.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between compactions. It is longer than in storaged.
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(10);
@@ -25,11 +26,13 @@ const COMPACTION_INTERVAL: Duration = Duration::from_secs(10);
 /// The errno that a failed disk returns.
 const EIO: i32 = 5;
 
-/// One run of storaged.
-struct Storaged {
+/// One shard of one run of storaged.
+struct Shard {
     cluster: Rc<Cluster>,
     process: Process,
-    shard: Rc<RefCell<SimShard>>,
+    number: u16,
+    storage: Rc<RefCell<SimStorage>>,
+    disk: LogDisk,
     /// The status page through which consensusd sees that storaged is alive.
     status_page: StatusPageWriter,
     busy: RefCell<BTreeSet<Thread>>,
@@ -39,47 +42,73 @@ struct Storaged {
 pub async fn run(cluster: Rc<Cluster>, process: Process) {
     let node = &cluster.nodes[process.node];
     let mut inheritance = cluster.attach(process.node, Role::Storage);
-    let disk = node.disk.clone();
-    let opened = SimShard::open(&mut inheritance, &node.initial_config, Arc::new(move || Box::new(disk.clone())));
-    let shard = match opened {
-        Ok(shard) => Rc::new(RefCell::new(shard)),
+    let shards = 0..inheritance.topology().shards;
+    let handles = |shard| -> Disks {
+        let disk = node.disk.of_shard(shard);
+        Arc::new(move || Box::new(disk.clone()))
+    };
+    let storage = match SimStorage::open(&mut inheritance, &node.initial_config, shards.clone().map(handles).collect())
+    {
+        Ok(storage) => Rc::new(RefCell::new(storage)),
         Err(reason) => {
             cluster.storage_exited(process, &reason);
             return;
         }
     };
-    *node.shard.borrow_mut() = Some(shard.clone());
-    let status_page = inheritance.status_page();
-    status_page.set(Gauge::Ready, 1);
-    let storaged =
-        Rc::new(Storaged { cluster: cluster.clone(), process, shard, status_page, busy: RefCell::default() });
-    let flusher = flush_and_compact(storaged.clone());
-    cluster.world.spawn(Some(process), flusher);
-    if let Err(reason) = storaged.main_loop().await {
-        storaged.exit(&reason);
-    }
+    *node.storage.borrow_mut() = Some(storage.clone());
+    inheritance.status_page().set(Gauge::Ready, 1);
+    let start = |number| {
+        let shard = Rc::new(Shard {
+            cluster: cluster.clone(),
+            process,
+            number,
+            storage: storage.clone(),
+            disk: node.disk.of_shard(number),
+            status_page: inheritance.status_page(),
+            busy: RefCell::default(),
+        });
+        cluster.world.spawn(Some(process), flush_and_compact(shard.clone()));
+        async move {
+            if let Err(reason) = shard.main_loop().await {
+                shard.exit(&reason);
+            }
+        }
+    };
+    let first = start(0);
+    shards.skip(1).for_each(|number| cluster.world.spawn(Some(process), start(number)));
+    first.await;
 }
 
-impl Storaged {
+impl Shard {
+    fn has_log(&self) -> bool {
+        self.storage.borrow().shards().contains_key(&self.number)
+    }
+
+    /// Borrows the shard, which must have a log.
+    fn shard(&self) -> RefMut<'_, SimShard> {
+        RefMut::map(self.storage.borrow_mut(), |storage| storage.shard_mut(self.number))
+    }
+
     async fn main_loop(self: &Rc<Self>) -> Result<(), ExitReason> {
         loop {
             self.status_page.heartbeat();
-            let (quiet, writes) = {
-                let mut shard = self.shard.borrow_mut();
-                let quiet = shard.turn()?;
-                (quiet, shard.take_started_writes())
-            };
-            for write in writes {
-                self.write(write);
+            let quiet = self.storage.borrow_mut().turn(self.number)?;
+            if self.has_log() {
+                let writes = self.shard().take_started_writes();
+                writes.into_iter().for_each(|write| self.write(write));
+                self.cluster.observe_storage(
+                    self.process.node,
+                    &self.storage.borrow().shards()[&self.number],
+                    &self.disk,
+                );
+                self.wake_threads();
             }
-            self.cluster.observe_storage(self.process.node, &self.shard.borrow());
-            self.wake_threads();
             if !quiet {
                 yield_now().await;
                 continue;
             }
             let world = &self.cluster.world;
-            let rung = world.wait_for_doorbell(self.process.node, Waiter::Shard(0));
+            let rung = world.wait_for_doorbell(self.process.node, Waiter::Shard(self.number));
             select(pin!(rung), Timer::after(TICK)).await;
         }
     }
@@ -88,13 +117,13 @@ impl Storaged {
     fn write(self: &Rc<Self>, write: Write) {
         let cluster = &self.cluster;
         let node = &cluster.nodes[self.process.node];
-        let flight = node.disk.with(|disk| disk.start(write.location.segment, write.location.offset, &write.bytes));
+        let flight = self.disk.with(|disk| disk.start(write.location.segment, write.location.offset, &write.bytes));
         let stall = node.stalled_until.get().saturating_sub(cluster.world.now_ns());
         let latency = stall + cluster.write_ns();
-        let (storaged, lsn) = (Rc::downgrade(self), write.lsn);
+        let (shard, lsn) = (Rc::downgrade(self), write.lsn);
         cluster.world.after(latency, move || {
-            if let Some(storaged) = storaged.upgrade() {
-                storaged.finish_write(flight, lsn);
+            if let Some(shard) = shard.upgrade() {
+                shard.finish_write(flight, lsn);
             }
         });
     }
@@ -108,31 +137,31 @@ impl Storaged {
         let stall = node.stalled_until.get().saturating_sub(cluster.world.now_ns());
         if stall > 0 {
             // The disk stalled after the write started.
-            let storaged = Rc::downgrade(self);
+            let shard = Rc::downgrade(self);
             cluster.world.after(stall, move || {
-                if let Some(storaged) = storaged.upgrade() {
-                    storaged.finish_write(flight, lsn);
+                if let Some(shard) = shard.upgrade() {
+                    shard.finish_write(flight, lsn);
                 }
             });
             return;
         }
         let result = if node.broken.get() {
-            node.disk.with(|disk| disk.fail(flight));
+            self.disk.with(|disk| disk.fail(flight));
             Err(std::io::Error::from_raw_os_error(EIO))
         } else {
-            node.disk.with(|disk| disk.finish(flight));
+            self.disk.with(|disk| disk.finish(flight));
             Ok(())
         };
-        self.shard.borrow_mut().complete_write(lsn, result);
-        cluster.world.ring_doorbell(self.process.node, Waiter::Shard(0));
+        self.shard().complete_write(lsn, result);
+        cluster.world.ring_doorbell(self.process.node, Waiter::Shard(self.number));
     }
 
     fn wake_threads(self: &Rc<Self>) {
         for thread in Thread::ALL {
-            let due = self.shard.borrow().has_work(thread);
+            let due = self.shard().has_work(thread);
             if due && self.busy.borrow_mut().insert(thread) {
-                let storaged = self.clone();
-                let work = async move { storaged.run_thread(thread).await };
+                let shard = self.clone();
+                let work = async move { shard.run_thread(thread).await };
                 self.cluster.world.spawn(Some(self.process), work);
             }
         }
@@ -141,13 +170,13 @@ impl Storaged {
     async fn run_thread(self: Rc<Self>, thread: Thread) {
         loop {
             Timer::after(Duration::from_nanos(self.cluster.work_ns())).await;
-            let progress = self.shard.borrow_mut().work(thread);
+            let progress = self.shard().work(thread);
             match progress {
                 Ok(WorkOutcome::Idle) => break,
                 Ok(WorkOutcome::Worked) => {}
                 Ok(WorkOutcome::DiskFull) => {
                     Timer::after(RETRY_DELAY).await;
-                    self.shard.borrow().retry_prepare();
+                    self.shard().retry_prepare();
                 }
                 Err(reason) => {
                     self.exit(&reason);
@@ -158,39 +187,41 @@ impl Storaged {
         self.busy.borrow_mut().remove(&thread);
     }
 
-    /// Lets the shard audit its own state, then checks the results.
+    /// Lets the first shard audit the state of all shards, then checks the results.
     fn audit(&self) -> Result<(), ExitReason> {
-        let mut shard = self.shard.borrow_mut();
-        while shard.check_integrity()? {}
-        let (node, store) = (self.process.node, shard.store());
+        while self.shard().check_integrity()? {}
+        let (node, store) = (self.process.node, self.shard().store().clone());
         for (group, ..) in store.replicas() {
-            self.cluster.observe_chain(node, store, group);
+            self.cluster.observe_chain(node, &store, group);
         }
         Ok(())
     }
 
     fn exit(&self, reason: &ExitReason) {
-        self.shard.borrow().record_exit(reason);
+        self.storage.borrow().shards()[&0].record_exit(reason);
         self.cluster.storage_exited(self.process, reason);
     }
 }
 
 /// Simulates the threads that flush memtables, audit the state and compact tables.
-async fn flush_and_compact(storaged: Rc<Storaged>) {
+async fn flush_and_compact(shard: Rc<Shard>) {
     let mut since_compaction = Duration::ZERO;
     loop {
         Timer::after(FLUSH_INTERVAL).await;
+        if !shard.has_log() {
+            continue;
+        }
         since_compaction += FLUSH_INTERVAL;
-        let mut result = storaged.shard.borrow_mut().flush_due();
-        if result.is_ok() {
-            result = storaged.audit();
+        let mut result = shard.shard().flush_due();
+        if result.is_ok() && shard.number == 0 {
+            result = shard.audit();
         }
         if result.is_ok() && since_compaction >= COMPACTION_INTERVAL {
             since_compaction = Duration::ZERO;
-            result = storaged.shard.borrow_mut().compact();
+            result = shard.shard().compact();
         }
         if let Err(reason) = result {
-            storaged.exit(&reason);
+            shard.exit(&reason);
             return;
         }
     }

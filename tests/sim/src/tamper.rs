@@ -68,9 +68,9 @@ fn is_sound(node: &Node) -> bool {
 
 /// Returns the last entry that a node has purged from the data group's log.
 fn purged(node: &Node) -> Option<LogPosition> {
-    let shard = node.shard.borrow().clone()?;
-    let shard = shard.borrow();
-    shard.log().index.groups.get(&FIRST_DATA_GROUP)?.purged
+    let storage = node.storage.borrow().clone()?;
+    let storage = storage.borrow();
+    storage.shards()[&0].log().index.groups.get(&FIRST_DATA_GROUP)?.purged
 }
 
 /// Injects faults for the duration given by the plan.

@@ -1,4 +1,4 @@
-//! Tests nodes in which single threads of gatewayd have stopped.
+//! Tests nodes in which single threads have stopped.
 
 use crate::support::{TIMEOUT, await_json, healthy, healthy_three, put_ok, test_cluster};
 use mareedb_testbed::cluster::Node;
@@ -60,5 +60,20 @@ async fn sup_3_gatewayd_is_restarted_if_one_of_its_workers_hangs() {
     // The next event of the stopped thread is its death.
     while_stopped(&workers[3..], || assert!(waitpid(workers[3], Some(WaitPidFlag::__WALL)).is_ok()));
     node.await_restart("gatewayd", pid, TIMEOUT).await.unwrap();
+    put_ok(node, "k", b"v").await;
+}
+
+/// SUP-3
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sup_3_storaged_is_restarted_if_one_of_its_shards_hangs() {
+    let testbed = healthy(test_cluster(1, "")).await;
+    let node = &testbed.cluster.nodes[0];
+    let pid = node.daemon_pid("storaged").unwrap();
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
+    let last = threads.filter(|it| fs::read_to_string(it.path().join("comm")).is_ok_and(|it| it == "shard-3\n"));
+    // The executor's helper thread has the same name, but is younger.
+    let last = last.map(|it| Pid::from_raw(it.file_name().to_str().unwrap().parse().unwrap())).next().unwrap();
+    while_stopped(&[last], || assert!(waitpid(last, Some(WaitPidFlag::__WALL)).is_ok()));
+    node.await_restart("storaged", pid, TIMEOUT).await.unwrap();
     put_ok(node, "k", b"v").await;
 }

@@ -9,6 +9,7 @@ pub mod order;
 mod outage;
 mod recovery;
 mod restore;
+mod shards;
 mod spread;
 mod tamperlock;
 

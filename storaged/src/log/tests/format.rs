@@ -77,6 +77,8 @@ fn records() -> Vec<(Record, String)> {
         (installed, "04 01 02 09 01"),
         // Added in 0.2.0.
         (Record::Dropped(vec![(GROUP, REPLICA)]), "05 01 01 05"),
+        // Added in 0.4.0.
+        (Record::Shards(vec![1, 3]), "06 02 01 03"),
     ];
     let others = others.map(|(record, bytes)| (record, bytes.to_owned()));
     changes().into_iter().map(operation).chain(others).collect()

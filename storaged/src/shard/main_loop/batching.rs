@@ -1,6 +1,6 @@
 //! Collects the records of the next batch, and the steps that follow once they are durable.
 
-use super::{AfterDurable, BatchWriter, Creating, ExitReason, InternalRecord, Pending, ShardLoop, enqueue};
+use super::{AfterDurable, BatchWriter, Creating, Dropping, ExitReason, InternalRecord, Pending, ShardLoop, enqueue};
 use crate::log::BATCH_BYTES_MAX;
 use crate::log::batch::{Change, Record};
 use crate::log::index::entry_bytes;
@@ -39,13 +39,13 @@ impl<W: BatchWriter> ShardLoop<W> {
         Ok(pending)
     }
 
-    /// Returns the next message with its end position in the ring and its size. Returns `None` while a replica is being
-    /// created or dropped.
+    /// Returns the next message with its end position in the ring and its size. Returns `None` while the shard is
+    /// blocked.
     fn next_message(&mut self) -> Result<Option<(ToStorage, u64, usize)>, ExitReason> {
         if let Some(created) = self.creating.take_if(|creating| creating.done) {
             return Ok(Some((created.message, created.end, created.bytes)));
         }
-        if self.creating.is_some() || self.dropping.is_some() {
+        if self.is_blocked() {
             return Ok(None);
         }
         let start = self.receiver.cursor();
@@ -76,6 +76,10 @@ impl<W: BatchWriter> ShardLoop<W> {
             InternalRecord::Moved(group, entries) => {
                 pending.bytes += entries.iter().map(entry_bytes).sum::<usize>();
                 pending.records.extend(log.moved(group, entries));
+            }
+            InternalRecord::Shard(shard) => {
+                pending.records.extend((!log.index.shards.contains(&shard)).then(|| Record::Shards(vec![shard])));
+                pending.steps.push((None, AfterDurable::Listed(shard)));
             }
         }
     }
@@ -117,12 +121,12 @@ impl<W: BatchWriter> ShardLoop<W> {
             }
             ToStorage::DropReplica { group, replica } => {
                 self.unlogged_commits.remove(&group);
-                self.dropping = Some(now());
+                self.dropping = Some(Dropping { end, since: now() });
                 let change = Change::Drop { group, replica };
                 pending.records.push(Record::Operation { id, change });
                 pending.bytes += bytes;
-                let step = AfterDurable::Dropped(group, replica);
-                pending.steps.push((Some(end), step));
+                pending.steps.push((None, AfterDurable::Dropped(group, replica)));
+                planted!(DropAcknowledgedEarly => pending.steps.push((Some(end), AfterDurable::Operation)));
                 return Ok(());
             }
             ToStorage::SaveVote { group, vote } => Change::Vote { group, vote },

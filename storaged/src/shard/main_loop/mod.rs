@@ -2,19 +2,19 @@
 //! order.
 
 mod batching;
-mod latencies;
 mod requests;
 pub(super) mod run;
 
-use super::acknowledged::Acknowledged;
+use super::Parts;
+use super::apply_queue::{ApplyJob, ApplyQueue};
 use super::responses::Responder;
-use super::threads::{ApplyJob, Installed, MaintenanceJob, ReadJob, Reports, Shared, Threads};
+use super::set::{FIRST_SHARD, ShardSet};
+use super::threads::{Installed, MaintenanceJob, ReadJob, Reports, Shared, Threads};
 use super::writer::{BatchWriter, Written};
 use crate::exit::{ExitReason, exit_code_of};
 use crate::log::batch::{RECORD_EXTRA_BYTES, Record};
 use crate::log::{Log, Write};
 use crate::state::Store;
-use latencies::Latencies;
 use mareedb_config::Config;
 use mareedb_ipc::wire::stable::log::LogEntry;
 use mareedb_ipc::wire::storage::{FromStorage, StorageRequest, ToStorage};
@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use requests::enqueue;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 /// Time after startup during which preparing the next segment's file is deferred.
@@ -60,12 +60,16 @@ pub(super) enum AfterDurable {
     Installed(Installed),
     /// Removes the state of a replica whose drop is now recorded in the log.
     Dropped(GroupId, ReplicaId),
+    /// Tells a further shard that its log is listed.
+    Listed(u16),
 }
 
 /// Log records that come from the shard's threads.
 pub(super) enum InternalRecord {
     Installed(Installed),
     Moved(GroupId, Vec<LogEntry>),
+    /// A further shard has opened its log.
+    Shard(u16),
 }
 
 /// The next batch, and the steps that follow once it is durable.
@@ -85,6 +89,14 @@ struct Creating {
     done: bool,
 }
 
+/// A replica whose state is being removed. It blocks all later messages, because the next may create another replica.
+struct Dropping {
+    /// The end of the message in the ring. LOG-15: the head passes it only once the state is gone, because consensusd may
+    /// then create the group's next replica in another shard.
+    end: u64,
+    since: Instant,
+}
+
 /// The main loop's next action after an iteration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
@@ -102,18 +114,6 @@ enum Placement {
     Wait,
 }
 
-/// The resources that a main loop needs in addition to [`Shared`].
-pub(super) struct ShardLoopParts<W> {
-    pub(super) number: u16,
-    pub(super) receiver: Receiver,
-    pub(super) config: Config,
-    pub(super) acknowledged: Acknowledged,
-    pub(super) turns: Arc<AtomicU64>,
-    pub(super) stop: Arc<AtomicBool>,
-    pub(super) threads: Threads,
-    pub(super) writer: W,
-}
-
 /// The shard's main loop, independent of its runtime and batch writer.
 pub(super) struct ShardLoop<W> {
     number: u16,
@@ -123,9 +123,9 @@ pub(super) struct ShardLoop<W> {
     pub(super) log: Arc<Mutex<Log>>,
     pub(super) config: Config,
     status_page: StatusPageWriter,
-    acknowledged: Acknowledged,
+    set: Arc<ShardSet>,
     turns: Arc<AtomicU64>,
-    stop: Arc<AtomicBool>,
+    applies: Arc<ApplyQueue>,
     pub(super) threads: Threads,
     pub(super) reports: Arc<Mutex<Reports>>,
     pub(super) writer: W,
@@ -133,10 +133,10 @@ pub(super) struct ShardLoop<W> {
     /// Records that wait for a segment.
     pub(super) pending: Option<Pending>,
     creating: Option<Creating>,
-    /// The time at which removal of a dropped replica's state started. No message is received until it completes,
-    /// because the next one may create another replica.
-    dropping: Option<Instant>,
-    /// Number of requests sent to the apply thread.
+    dropping: Option<Dropping>,
+    /// Whether the loss of this log would be detected. No message is received before that (LOG-14).
+    is_listed: bool,
+    /// Number of requests sent to the apply threads.
     pub(super) applies_sent: u64,
     /// Commit positions that are not in the log yet (LOG-9).
     pub(super) unlogged_commits: BTreeMap<GroupId, (OperationId, Option<LogPosition>)>,
@@ -146,54 +146,62 @@ pub(super) struct ShardLoop<W> {
     /// Whether entries are being moved to another segment.
     moving: bool,
     pending_since: Option<Instant>,
-    latencies: Latencies,
+    /// The last values that were reported to the node's gauges.
+    was_stalled: Option<bool>,
+    file_bytes: u64,
     started: Instant,
 }
 
 impl<W: BatchWriter> ShardLoop<W> {
     /// Creates the main loop. It does nothing until [`ShardLoop::start`] is called.
-    pub(super) fn new(shared: &Shared, parts: ShardLoopParts<W>) -> ShardLoop<W> {
+    pub(super) fn new(shared: &Shared, parts: Parts, threads: Threads, writer: W) -> ShardLoop<W> {
         ShardLoop {
-            number: parts.number,
+            number: shared.shard,
             receiver: parts.receiver,
             responder: shared.responder.clone(),
             store: shared.store.clone(),
             log: shared.log.clone(),
             config: parts.config,
             status_page: shared.status_page.clone(),
-            acknowledged: parts.acknowledged,
+            set: parts.set,
             turns: parts.turns,
-            stop: parts.stop,
-            threads: parts.threads,
+            applies: shared.applies.clone(),
+            threads,
             reports: shared.reports.clone(),
-            writer: parts.writer,
+            writer,
             queue: VecDeque::new(),
             pending: None,
             creating: None,
             dropping: None,
+            is_listed: shared.shard == FIRST_SHARD,
             applies_sent: 0,
             unlogged_commits: BTreeMap::new(),
             log_commits: false,
             internal: VecDeque::new(),
             moving: false,
             pending_since: None,
-            latencies: Latencies::default(),
+            was_stalled: None,
+            file_bytes: 0,
             started: now(),
         }
     }
 
-    /// Resumes interrupted snapshot installations and announces that storaged is up. Call this before the first
-    /// iteration.
+    /// Resumes interrupted snapshot installations and has the first shard list a further log. Call this before the
+    /// first iteration.
     pub(super) fn start(&mut self) {
         self.complete_installs();
-        self.responder.send(&FromStorage::Up { attachment: self.responder.attachment() });
+        if self.number != FIRST_SHARD {
+            self.store.add_log();
+            planted!(LogUnlisted => self.is_listed = true);
+            self.set.report(FIRST_SHARD, |reports| reports.logs_to_list.push(self.number));
+        }
     }
 
     /// Logs installed snapshots that a crash left unrecorded. The other possible cause, a missing end of the log, was
     /// ruled out before the log was sealed (LOG-10).
     fn complete_installs(&mut self) {
         let log = self.log.lock();
-        for (group, ..) in self.store.replicas() {
+        for (&group, _) in log.index.replicas() {
             if let Some(meta) = self.store.persisted(group)
                 && meta.last_applied.is_some_and(|at| log.index.is_missing(group, at))
             {
@@ -226,16 +234,21 @@ impl<W: BatchWriter> ShardLoop<W> {
         self.finish_writes()?;
         self.publish_stall();
         self.release()?;
-        let stopping = self.stop.load(Ordering::Acquire);
+        let stopping = self.set.is_stopping();
         let idle = stopping || self.write_next().await? == Next::Wait;
         // Release again, for messages that needed no write.
         self.release()?;
         self.manage_segments()?;
         let flushed = self.responder.flush()?;
         // The doorbell rings when a write, file operation or replica operation completes.
-        let blocked = self.pending.is_some() || self.creating.is_some() || self.dropping.is_some();
+        let blocked = self.pending.is_some() || self.is_blocked();
         let receives = !stopping && !blocked && self.may_write();
         if idle && flushed && (!receives || self.receiver.arm()?) { Ok(Next::Wait) } else { Ok(Next::Turn) }
+    }
+
+    /// Returns whether the next message has to wait for another thread.
+    fn is_blocked(&self) -> bool {
+        self.creating.is_some() || self.dropping.is_some() || !self.is_listed
     }
 
     fn process_reports(&mut self) -> Result<(), ExitReason> {
@@ -243,10 +256,12 @@ impl<W: BatchWriter> ShardLoop<W> {
         if let Some(damage) = self.store.damage() {
             return Err(damage.into());
         }
-        if self.store.take_partitions_changed() {
+        if self.number == FIRST_SHARD && self.store.take_partitions_changed() {
             self.responder.send(&FromStorage::PartitionsChanged);
         }
-        if let Some(groups) = self.store.take_changed_chains() {
+        if self.number == FIRST_SHARD
+            && let Some(groups) = self.store.take_changed_chains()
+        {
             self.responder.send(&FromStorage::ChainsChanged(groups));
         }
         let mut reports = self.reports.lock();
@@ -265,9 +280,13 @@ impl<W: BatchWriter> ShardLoop<W> {
         {
             creating.done = true;
         }
-        if std::mem::take(&mut reports.replica_dropped) {
-            self.dropping = None;
+        if std::mem::take(&mut reports.replica_dropped)
+            && let Some(Dropping { end, .. }) = self.dropping.take()
+        {
+            self.receiver.release(end);
         }
+        self.internal.extend(reports.logs_to_list.drain(..).map(InternalRecord::Shard));
+        self.is_listed |= reports.is_listed;
         Ok(())
     }
 
@@ -279,20 +298,23 @@ impl<W: BatchWriter> ShardLoop<W> {
                     format!("cannot write batch {lsn} to the log: {error}"),
                 ));
             }
-            self.latencies.record(elapsed);
+            self.set.gauges.record_write(elapsed);
             self.status_page.add(Gauge::Flushes, 1);
             self.log.lock().written(lsn);
         }
         Ok(())
     }
 
-    fn publish_stall(&self) {
+    fn publish_stall(&mut self) {
         let creating = self.creating.as_ref().map(|creating| creating.since);
-        let since = [self.pending_since, creating, self.dropping].into_iter().flatten().min();
+        let dropping = self.dropping.as_ref().map(|dropping| dropping.since);
+        let since = [self.pending_since, creating, dropping].into_iter().flatten().min();
         let waited = since.map_or(Duration::ZERO, |at| now().saturating_duration_since(at));
         let longest = self.writer.oldest_age().max(waited);
         let stalled = longest.as_millis() > u128::from(self.config.storage.stall_limit_ms);
-        self.status_page.set(Gauge::DiskStalled, u64::from(stalled));
+        if self.was_stalled.replace(stalled) != Some(stalled) {
+            self.set.gauges.set_stalled(self.number, stalled);
+        }
     }
 
     /// Acknowledges durable messages by moving the ring's head past them (LOG-1).
@@ -307,7 +329,7 @@ impl<W: BatchWriter> ShardLoop<W> {
                 break;
             }
             if !published {
-                self.acknowledged.set(self.number, durable);
+                self.set.acknowledged.set(self.number, durable);
                 published = true;
             }
             let Some(step) = self.queue.pop_front() else {
@@ -322,9 +344,8 @@ impl<W: BatchWriter> ShardLoop<W> {
                 AfterDurable::Installed(installed) => {
                     enqueue(&self.threads.maintenance, MaintenanceJob::Installed(installed))?;
                 }
-                AfterDurable::Dropped(group, replica) => {
-                    enqueue(&self.threads.apply, ApplyJob::Drop(group, replica))?;
-                }
+                AfterDurable::Dropped(group, replica) => self.applies.push(group, ApplyJob::Drop(replica)),
+                AfterDurable::Listed(shard) => self.set.report(shard, |reports| reports.is_listed = true),
             }
             if let Some(end) = step.end {
                 self.receiver.release(end);
@@ -410,7 +431,10 @@ impl<W: BatchWriter> ShardLoop<W> {
     fn manage_segments(&mut self) -> Result<(), ExitReason> {
         let mut log = self.log.lock();
         log.recycle();
-        self.status_page.set(Gauge::LogFileBytes, log.file_bytes());
+        let file_bytes = log.file_bytes();
+        if std::mem::replace(&mut self.file_bytes, file_bytes) != file_bytes {
+            self.set.gauges.set_file_bytes(self.number, file_bytes);
+        }
         // Just after a restart, other work is more urgent than preparing the next file.
         let starting = now().saturating_duration_since(self.started) < STARTUP
             && log.used_bytes() < self.config.storage.segment_bytes / 4;

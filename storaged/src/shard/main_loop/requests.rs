@@ -3,7 +3,8 @@
 use super::{AfterDurable, InternalRecord, ShardLoop};
 use crate::exit::ExitReason;
 use crate::log::batch::{Change, Record};
-use crate::shard::threads::{ApplyJob, MaintenanceJob, ReadJob, Request};
+use crate::shard::apply_queue::ApplyJob;
+use crate::shard::threads::{MaintenanceJob, ReadJob, Request};
 use crate::shard::writer::BatchWriter;
 use flume::Sender;
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
@@ -31,7 +32,7 @@ impl<W: BatchWriter> ShardLoop<W> {
 
     /// Returns whether the state can be sent to a new consensusd.
     ///
-    /// The previous consensusd's requests to the apply thread may still change the state. An entry that is applied
+    /// The previous consensusd's requests to the apply threads may still change the state. An entry that is applied
     /// later would make the persisted state newer than the reported applied state. A snapshot that is installed later
     /// would remove entries up to a position that the new consensusd does not know, so its next append would leave a
     /// hole (RAFT-2).
@@ -89,12 +90,13 @@ impl<W: BatchWriter> ShardLoop<W> {
     pub(super) fn dispatch(&mut self, number: u64, body: StorageRequest) -> Result<(), ExitReason> {
         let request = Request { number, body };
         match request.body {
-            StorageRequest::Apply { .. }
-            | StorageRequest::FinishInstall { .. }
-            | StorageRequest::FinishRebuild { .. }
-            | StorageRequest::CloneFromParent { .. } => {
+            StorageRequest::Apply { group, .. }
+            | StorageRequest::FinishInstall { group, .. }
+            | StorageRequest::FinishRebuild { group, .. }
+            | StorageRequest::CloneFromParent { group, .. } => {
                 self.applies_sent += 1;
-                enqueue(&self.threads.apply, ApplyJob::Request(request))
+                self.applies.push(group, ApplyJob::Request(request));
+                Ok(())
             }
             StorageRequest::ReadLog { .. }
             | StorageRequest::Read(_)

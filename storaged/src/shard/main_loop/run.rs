@@ -2,6 +2,7 @@
 
 use super::{BatchWriter, ExitReason, IdleTimer, MaintenanceJob, Next, ShardLoop, enqueue};
 use crate::log::batch::RECORD_EXTRA_BYTES;
+use crate::shard::threads::{Shared, start_apply};
 use futures::StreamExt;
 use futures::channel::mpsc::Receiver;
 use mareedb_ipc::world::now;
@@ -10,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Maximum interval between loop iterations, which serve as proof of liveness.
-const TURN_INTERVAL: Duration = Duration::from_millis(40);
+pub(crate) const TURN_INTERVAL: Duration = Duration::from_millis(40);
 /// Minimum time that the executor waits for a write before it looks for messages for a concurrent one.
 const OVERLAP_DELAY: Duration = Duration::from_millis(1);
 /// The same time after a fast write. A timer that expires before the next scheduler tick is costly in a virtual machine.
@@ -76,15 +77,15 @@ impl Runtime for Thread {
 }
 
 impl<W: BatchWriter> ShardLoop<W> {
-    pub(crate) async fn run(mut self, mut runtime: impl Runtime) -> ExitReason {
-        let exit_reason = self.run_turns(&mut runtime).await;
+    pub(in crate::shard) async fn run(mut self, mut runtime: impl Runtime, shared: &Shared) -> ExitReason {
+        let exit_reason = self.run_turns(&mut runtime, shared).await;
         if matches!(exit_reason, ExitReason::Failed(ExitCode::Io | ExitCode::DiskFault, _)) {
             self.status_page.add(Gauge::IoErrors, 1);
         }
         exit_reason
     }
 
-    async fn run_turns(&mut self, runtime: &mut impl Runtime) -> ExitReason {
+    async fn run_turns(&mut self, runtime: &mut impl Runtime, shared: &Shared) -> ExitReason {
         self.start();
         let mut idle = IdleTimer::new();
         let mut in_a_row = 0;
@@ -95,11 +96,17 @@ impl<W: BatchWriter> ShardLoop<W> {
                 Ok(next) => next,
                 Err(exit_reason) => return exit_reason,
             };
+            // LIVE-14. Without a further thread, the job only waits longer.
+            if self.applies.needs_thread()
+                && let Err(error) = start_apply(shared)
+            {
+                tracing::debug!(%error, "cannot start a further apply thread");
+            }
             if now().saturating_duration_since(last_published) > PUBLISH_INTERVAL {
                 last_published = now();
-                self.latencies.publish(&self.status_page);
+                self.set.gauges.publish_latencies();
             }
-            if self.stop.load(Ordering::Acquire) && self.log.lock().in_flight() == 0 {
+            if self.set.is_stopping() && self.log.lock().in_flight() == 0 {
                 return match self.close(runtime).await {
                     Ok(()) => ExitReason::Stopped,
                     Err(exit_reason) => exit_reason,
@@ -151,7 +158,7 @@ impl<W: BatchWriter> ShardLoop<W> {
             self.process_reports()?;
             self.finish_writes()?;
             if self.reports.lock().finished && self.log.lock().in_flight() == 0 {
-                self.latencies.publish(&self.status_page);
+                self.set.gauges.publish_latencies();
                 return Ok(());
             }
             runtime.wait(self.oldest_write()).await;

@@ -1,36 +1,32 @@
 //! A shard driven by a simulation. It runs the real main loop and the real worker code, one step at a time. Only the
 //! executor, the threads and the device are replaced.
 
-use super::acknowledged::Acknowledged;
+mod storage;
+
+pub use storage::SimStorage;
+
 use super::full_disk::FullDisk;
 use super::integrity_checks::IntegrityChecker;
-use super::main_loop::{IdleTimer, Next, ShardLoop, ShardLoopParts};
+use super::main_loop::{IdleTimer, Next, ShardLoop};
 use super::maintenance::{self, Maintainer};
-use super::open::{log_options, open_log, store_options};
-use super::responses::Responder;
-use super::threads::{self, ApplyJob, CreateReplica, Disks, MaintenanceJob, ReadJob, Request, Shared, Threads};
+use super::threads::{self, CreateReplica, MaintenanceJob, ReadJob, Request, Shared, Threads};
 use super::writer::{BatchWriter, InFlight, Written};
-use super::{apply, segment_files};
-use crate::consistency;
+use super::{Parts, apply, segment_files};
 use crate::exit::ExitReason;
 use crate::log::{FileWork, Log, Write};
 use crate::state::Store;
 use flume::{Receiver, unbounded};
 use futures::FutureExt;
-use mareedb_config::Config;
-use mareedb_ipc::{Channel, ExitCode, Gauge, Inheritance, Role, Waiter};
-use parking_lot::{Mutex, MutexGuard};
+use mareedb_ipc::{ExitCode, Gauge};
+use parking_lot::MutexGuard;
 use std::collections::VecDeque;
 use std::io;
-use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
+
+pub use super::threads::Disks;
 
 /// Delay between retries on a full disk.
 pub const RETRY_DELAY: Duration = segment_files::FULL_DISK_RETRY;
-
-/// The number of the only shard.
-const SHARD: u16 = 0;
 
 /// A batch writer that queues writes for the simulation to perform.
 #[derive(Default)]
@@ -108,7 +104,6 @@ pub enum WorkOutcome {
 
 /// The threads' job queues.
 struct Jobs {
-    apply: Receiver<ApplyJob>,
     read: Receiver<ReadJob>,
     snapshots: Receiver<Request>,
     maintenance: Receiver<MaintenanceJob>,
@@ -116,7 +111,7 @@ struct Jobs {
     files: Receiver<FileWork>,
 }
 
-/// A simulated shard.
+/// A simulated shard that has a log.
 pub struct SimShard {
     main_loop: ShardLoop<SimWriter>,
     shared: Shared,
@@ -131,15 +126,13 @@ pub struct SimShard {
 }
 
 fn channels() -> (Threads, Jobs) {
-    let (apply, apply_jobs) = unbounded();
     let (read, read_jobs) = unbounded();
     let (snapshots, snapshot_jobs) = unbounded();
     let (maintenance, maintenance_jobs) = unbounded();
     let (create, create_jobs) = unbounded();
     let (files, file_jobs) = unbounded();
-    let threads = Threads { apply, read, snapshots, maintenance, periodic: Vec::new(), create, files };
+    let threads = Threads { read, snapshots, maintenance, periodic: Vec::new(), create, files };
     let jobs = Jobs {
-        apply: apply_jobs,
         read: read_jobs,
         snapshots: snapshot_jobs,
         maintenance: maintenance_jobs,
@@ -150,47 +143,11 @@ fn channels() -> (Threads, Jobs) {
 }
 
 impl SimShard {
-    /// Starts a shard on the given disk, as storaged does.
-    ///
-    /// # Errors
-    /// Returns the exit reason if storaged would exit.
-    pub fn open(inheritance: &mut Inheritance, config: &Config, disk: Disks) -> Result<SimShard, ExitReason> {
-        let status_page = inheritance.status_page();
-        let store = Store::open(store_options(config))?;
-        let acknowledged = Acknowledged::new(status_page.clone());
-        let channel = Channel::Log(SHARD);
-        let responder = Arc::new(Responder::new(inheritance.sender(Role::Consensus, channel)));
-        let options = log_options(config, &responder, acknowledged.get(SHARD));
-        let data_dir = Path::new(&config.server.data_dir);
-        let log = open_log(&mut *disk(), options, &store, data_dir, &|| (), &|_| false)?;
-        consistency::check_orphans(&store, std::iter::once(&log), data_dir)?;
-        consistency::drop_unlogged(&store, &std::iter::once(&log))?;
-        let shared = Shared {
-            store,
-            log: Arc::new(Mutex::new(log)),
-            responder,
-            doorbell: inheritance.ringer(Waiter::Shard(SHARD)),
-            status_page,
-            unflushed_bytes_max: config.storage.unflushed_bytes_max,
-            disk,
-            log_dir: config.server.data_dir.clone().into(),
-            reports: Arc::default(),
-        };
-        let (threads, jobs) = channels();
-        let parts = ShardLoopParts {
-            number: SHARD,
-            receiver: inheritance.receiver(Role::Consensus, channel),
-            config: config.clone(),
-            acknowledged,
-            turns: Arc::default(),
-            stop: Arc::default(),
-            threads,
-            writer: SimWriter::default(),
-        };
-        let mut main_loop = ShardLoop::new(&shared, parts);
+    fn new(parts: Parts, log: Log) -> SimShard {
+        let (shared, (threads, jobs)) = (Shared::new(&parts, log), channels());
+        let mut main_loop = ShardLoop::new(&shared, parts, threads, SimWriter::default());
         main_loop.start();
-        inheritance.ring_all_doorbells();
-        Ok(SimShard {
+        SimShard {
             main_loop,
             shared,
             jobs,
@@ -199,14 +156,14 @@ impl SimShard {
             files_full: FullDisk::default(),
             compaction_full: FullDisk::default(),
             idle: IdleTimer::new(),
-        })
+        }
     }
 
     /// Runs one iteration of the main loop. Returns `true` if the shard is idle until the doorbell rings.
     ///
     /// # Errors
     /// Returns the exit reason if storaged would exit.
-    pub fn turn(&mut self) -> Result<bool, ExitReason> {
+    fn turn(&mut self) -> Result<bool, ExitReason> {
         let next = self.main_loop.turn().now_or_never();
         let next = next.expect("a simulated device opens files immediately")?;
         self.idle.update(&self.shared.log.lock());
@@ -237,9 +194,9 @@ impl SimShard {
     pub fn work(&mut self, thread: Thread) -> Result<WorkOutcome, ExitReason> {
         let shared = &self.shared;
         match thread {
-            Thread::Apply => match self.jobs.apply.try_recv() {
-                Ok(request) => apply::serve_one(shared, request)?,
-                Err(_) => return Ok(WorkOutcome::Idle),
+            Thread::Apply => match shared.applies.pop() {
+                Some((group, job)) => apply::serve_one(shared, group, job)?,
+                None => return Ok(WorkOutcome::Idle),
             },
             Thread::Read => match self.jobs.read.try_recv() {
                 Ok(job) => threads::read_one(shared, &*shared.disk(), job)?,
@@ -279,7 +236,7 @@ impl SimShard {
     /// Returns whether a thread has queued jobs.
     pub fn has_work(&self, thread: Thread) -> bool {
         match thread {
-            Thread::Apply => !self.jobs.apply.is_empty(),
+            Thread::Apply => !self.shared.applies.is_empty(),
             Thread::Read => !self.jobs.read.is_empty(),
             Thread::Snapshots => !self.jobs.snapshots.is_empty(),
             Thread::Maintenance => !self.jobs.maintenance.is_empty(),

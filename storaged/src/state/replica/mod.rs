@@ -72,6 +72,9 @@ pub(super) struct Replica {
     /// Bytes written since the replica was opened. This and `flushed` are monotonic, so that flushes can overlap.
     written: AtomicU64,
     flushed: AtomicU64,
+    /// PART-2: locked while a split starts or ends, and while a child is cloned. The child's apply thread may run
+    /// concurrently with this replica's. Lock order: before the manifest and `writer`.
+    pub(super) split_lock: Mutex<()>,
     /// Locked during garbage collection.
     pub(super) gc_lock: Mutex<()>,
     pub(super) gc_progress: Mutex<GcProgress>,
@@ -157,6 +160,7 @@ impl Replica {
             state: RwLock::new(state),
             written: AtomicU64::new(0),
             flushed: AtomicU64::new(0),
+            split_lock: Mutex::new(()),
             gc_lock: Mutex::new(()),
             gc_progress: Mutex::default(),
             retained_gc_progress: Mutex::default(),

@@ -12,6 +12,8 @@ use std::sync::atomic::Ordering;
 
 /// Space for a log segment, a flush, and the bytes that flushes leave free.
 const WORKING_BYTES: u64 = 48 << 20;
+/// Space for a segment of each further log.
+const SEGMENT_BYTES: u64 = 16 << 20;
 /// Maximum space reserved for compactions. Larger trees are cleaned up in steps that need less.
 const COMPACTION_BYTES_MAX: u64 = 3 << 29;
 /// With less data than this nothing is reserved, because deleting it would not help.
@@ -44,8 +46,9 @@ impl Store {
         if stored < STORED_BYTES_MIN {
             return Reserve::default();
         }
-        let puts = (2 * WORKING_BYTES + tables.min(COMPACTION_BYTES_MAX)).min(STORED_FACTOR * stored);
-        let deletes = (WORKING_BYTES + live_tables.min(COMPACTION_BYTES_MAX) / 2).min(puts / 2);
+        let working = WORKING_BYTES + (self.logs() - 1) * SEGMENT_BYTES;
+        let puts = (2 * working + tables.min(COMPACTION_BYTES_MAX)).min(STORED_FACTOR * stored);
+        let deletes = (working + live_tables.min(COMPACTION_BYTES_MAX) / 2).min(puts / 2);
         Reserve { puts: puts + unflushed, deletes: if is_pending { deletes + unflushed } else { 0 } }
     }
 

@@ -12,6 +12,7 @@ mod open;
 mod quarantine;
 #[cfg(feature = "simulation")]
 mod recount;
+pub(super) mod selection;
 mod snapshot;
 mod split;
 #[cfg(any(feature = "faults", feature = "simulation"))]
@@ -22,6 +23,7 @@ use super::error::StoreError;
 use super::manifest::Manifest;
 use super::options::StoreOptions;
 use super::replica::Replica;
+use super::replica::compaction::Pressure;
 use crate::io::sync_dir;
 use bytes::Bytes;
 use lsm_tree::Cache;
@@ -30,6 +32,7 @@ use mareedb_ipc::wire::stable::forwarded::{ReadError, ReadRequest, ReadResponse}
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::{GroupId, RandomId, ReplicaId, Revision};
 use parking_lot::{Mutex, RwLock};
+use selection::Selection;
 use snapshot::{IncomingSnapshot, OpenSnapshot};
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -71,6 +74,10 @@ struct Shared {
     scrubbed: std::sync::atomic::AtomicUsize,
     /// See [`Store::take_space_changed`].
     reported_unflushed: std::sync::atomic::AtomicU64,
+    /// See [`Store::add_log`].
+    further_logs: std::sync::atomic::AtomicU64,
+    /// Locked for the maintenance that concerns the whole store, and for all maintenance while disk space is scarce.
+    maintenance: Mutex<()>,
     listeners: RwLock<Vec<Listener>>,
     /// The first damage that any operation has found.
     damage: OnceLock<Unreadable>,
@@ -148,6 +155,8 @@ impl Store {
             dropped: Mutex::default(),
             scrubbed: Default::default(),
             reported_unflushed: Default::default(),
+            further_logs: Default::default(),
+            maintenance: Mutex::default(),
         })))
     }
 
@@ -233,12 +242,15 @@ impl Store {
         let is_end = |entry: &LogEntry| matches!(&entry.body, EntryBody::Normal(payload) if ends_split(payload));
         // A child starts from the state immediately after its split entry.
         for entries in entries.split_inclusive(is_split) {
-            if entries.iter().any(is_end) {
+            let (ends, begins) = (entries.iter().any(is_end), entries.last().is_some_and(is_split));
+            let parent = (ends || begins).then(|| self.replica(group)).transpose()?;
+            let _splitting = parent.as_ref().map(|parent| parent.split_lock.lock());
+            if ends {
                 // This is the last chance to clone the child, whose prepared clone may have been lost in a restart.
                 self.prepare_clone(group);
             }
             outcomes.append(&mut self.apply_together(group, entries, results_from)?);
-            if entries.last().is_some_and(is_split) {
+            if begins {
                 self.prepare_clone(group);
                 self.mark_partitions_changed();
             }
@@ -296,19 +308,21 @@ impl Store {
         self.0.replicas.read().values().map(|replica| replica.unflushed()).sum()
     }
 
-    /// Estimates the time that a restart would spend applying entries again.
-    pub fn replay_time(&self) -> std::time::Duration {
-        self.0.replicas.read().values().map(|replica| replica.replay_time()).sum()
-    }
-
-    /// Flushes all trees with unflushed state. If there is no space for one tree, the others are still flushed.
+    /// Calls [`Store::flush_selected`] for all replicas.
     ///
     /// # Errors
     /// Returns an error if disk I/O fails.
     pub fn flush_all(&self) -> Result<(), StoreError> {
+        self.flush_selected(Selection(self.all_replicas()))
+    }
+
+    /// Flushes the trees that have unflushed state. If there is no space for one tree, the others are still flushed.
+    ///
+    /// # Errors
+    /// Returns an error if disk I/O fails.
+    pub fn flush_selected(&self, selection: Selection) -> Result<(), StoreError> {
         let mut flushed = Ok(());
-        // Iterate over handles rather than group ids, because a replica may be dropped concurrently.
-        for replica in self.all_replicas() {
+        for replica in selection.0 {
             if replica.unflushed() == 0 && replica.applied() == replica.persisted() {
                 continue;
             }
@@ -337,22 +351,32 @@ impl Store {
         }
     }
 
-    /// Closes idle snapshots, garbage-collects old versions and compacts files. Returns `true` if it made progress, in
-    /// which case more work may remain. Blocks on disk I/O.
+    /// Calls [`Store::maintain_selected`] for all replicas.
     ///
     /// # Errors
     /// Returns an error if disk I/O fails.
     pub fn maintain(&self) -> Result<bool, StoreError> {
+        self.maintain_selected(|| Selection(self.all_replicas()))
+    }
+
+    /// Closes idle snapshots, garbage-collects old versions and compacts files. Returns `true` if it made progress, in
+    /// which case more work may remain. Blocks on disk I/O. No two threads may select the same replica.
+    ///
+    /// # Errors
+    /// Returns an error if disk I/O fails.
+    pub fn maintain_selected(&self, select: impl FnOnce() -> Selection) -> Result<bool, StoreError> {
+        let exclusive = self.0.maintenance.lock();
         self.drop_idle(snapshot::IDLE_MAX);
         self.drop_idle_clones();
         self.remove_dropped()?;
         let mut compacted = Ok(false);
-        let replicas = self.all_replicas();
         let pressure = self.pressure();
         self.adjust_ballast();
+        // Concurrent compactions would each count on the same free space.
+        let _exclusive = (pressure != Pressure::None).then_some(exclusive);
         let is_written = |replica: &&Arc<Replica>| !replica.group.is_meta() && replica.has_cached_pairs();
-        let share = self.0.options.cache_bytes / replicas.iter().filter(is_written).count().max(1) as u64;
-        for replica in replicas {
+        let share = self.0.options.cache_bytes / self.all_replicas().iter().filter(is_written).count().max(1) as u64;
+        for replica in select().0 {
             // Leave the files of a quarantined replica untouched.
             if replica.integrity.is_quarantined() {
                 continue;

@@ -124,8 +124,8 @@ impl Store {
         }
     }
 
-    /// Durably initialises an empty replica from its parent. A retry has no effect. Must be called by the thread that
-    /// applies entries.
+    /// Durably initialises an empty replica from its parent. A retry has no effect. Must not run concurrently with
+    /// applying the child's entries.
     ///
     /// # Errors
     /// Returns an error if the local parent has not started this split or has already finished it. Also fails like
@@ -137,6 +137,7 @@ impl Store {
             return Ok(old.persisted());
         }
         let parent = self.replica(parent)?;
+        let _splitting = parent.split_lock.lock();
         parent.integrity.check()?;
         let prepared = self.0.clones.lock().remove(&group);
         let is_child =

@@ -86,7 +86,9 @@ fn remove_part(copy: &Path, missing: Missing) -> io::Result<Missing> {
         Missing::Nothing => {}
         Missing::State => fs::remove_dir_all(copy.join("state"))?,
         Missing::EndOfLog => {
-            let mut segments: Vec<PathBuf> = fs::read_dir(copy.join("log").join("shard-0"))?
+            // The nodes that have only one log cover the first.
+            let logs = fs::read_dir(copy.join("log"))?.flatten().map(|entry| entry.path());
+            let mut segments: Vec<PathBuf> = fs::read_dir(logs.max().ok_or(io::ErrorKind::NotFound)?)?
                 .map(|entry| Ok(entry?.path()))
                 .collect::<io::Result<_>>()?;
             segments.retain(|path| number(path).is_some());

@@ -20,9 +20,9 @@ pub fn inject(cluster: &Rc<Cluster>, number: usize, rng: &mut Random) -> bool {
     if backup.exists() {
         return false;
     }
-    let disk = LogDisk::new(0);
+    let disk = LogDisk::new(0, 1);
     disk.copy_from(&node.disk);
-    disk.with(|disk| disk.crash());
+    disk.with_each(|log| log.crash());
     copy_dir(&dir, &backup);
     let (cluster, age) = (cluster.clone(), Duration::from_millis(rng.within(50..600)));
     cluster.world.clone().spawn(None, async move {

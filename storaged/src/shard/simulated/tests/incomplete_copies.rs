@@ -11,7 +11,7 @@ use std::panic::catch_unwind;
 const SEEDS: u64 = 60;
 
 /// Copies a directory recursively into a temporary directory.
-fn copy(from: &Path) -> TempDir {
+pub(super) fn copy(from: &Path) -> TempDir {
     fn into(from: &Path, to: &Path) {
         fs::create_dir_all(to).unwrap();
         for entry in fs::read_dir(from).unwrap() {

@@ -4,20 +4,26 @@ use super::*;
 use crate::io::injected::{FailingSync, FreeBytes};
 use crate::io::{Disk, StdDisk};
 use crate::shard::main_loop::{AfterDurable, InternalRecord, Pending, Step};
+use crate::shard::open::store_options;
 use crate::shard::threads::Installed;
 use crate::state::StoreError;
 use bytes::Bytes;
+use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::stable::command::{Cause, Command, Op, Rules, SessionRef, Stamp, Txn, encode_command};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision};
+use mareedb_ipc::{Channel, Role};
+use std::path::Path;
+use std::sync::Arc;
 use tempfile::TempDir;
 
 mod incomplete_copies;
+mod several_shards;
 
 const GROUP: mareedb_ipc::wire::GroupId = FIRST_DATA_GROUP;
-const CHANNEL: Channel = Channel::Log(SHARD);
+const CHANNEL: Channel = Channel::Log(0);
 
 struct Fixture {
     dir: TempDir,
@@ -86,7 +92,8 @@ fn try_open(node: &NodeInProcess, dir: &Path) -> Result<SimShard, ExitReason> {
     StdDisk::open(&log_dir).unwrap();
     let disks: Disks = Arc::new(move || Box::new(StdDisk::unlocked(&log_dir)));
     let mut inheritance = node.attach(Role::Storage);
-    SimShard::open(&mut inheritance, &config(dir), disks)
+    let mut storage = SimStorage::open(&mut inheritance, &config(dir), vec![disks])?;
+    Ok(storage.with_log.remove(&0).unwrap())
 }
 
 impl Fixture {
@@ -445,11 +452,10 @@ fn corruption_found_by_a_reader_stops_the_shard() {
 /// LIVE-1
 #[test]
 fn entries_that_write_little_are_flushed_once_they_are_slow_to_replay() {
-    let fixture = Fixture::new();
+    let fixture = Fixture::with_log(entries(0..=0));
     let (shared, store) = (&fixture.shard.shared, &fixture.shard.shared.store);
     let mut maintainer = crate::shard::maintenance::Maintainer::new();
-    store.create_replica(GROUP, ReplicaId(1), KeyRange::full()).unwrap();
-    for index in (0..).take_while(|_| store.replay_time() <= crate::shard::maintenance::REPLAY_TIME_MAX) {
+    for index in (0..).take_while(|_| shared.replicas().replay_time() <= crate::shard::maintenance::REPLAY_TIME_MAX) {
         store.apply(GROUP, &entries(index..=index), u64::MAX).unwrap();
     }
     assert!(store.unflushed_bytes() < shared.unflushed_bytes_max / 8);

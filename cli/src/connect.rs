@@ -49,8 +49,10 @@ fn local_ca(local: Option<&Config>) -> Option<PathBuf> {
     if tls.as_ref().is_some_and(|tls| tls.mode == TlsMode::Off) {
         return None;
     }
-    let node_file = PathBuf::from(tls.unwrap_or_default().file);
-    [node_file.with_file_name(CA_FILE), node_file].into_iter().find(|file| std::fs::File::open(file).is_ok())
+    let tls = tls.unwrap_or_default();
+    let (ca_file, node_file) = (tls.ca_file.map(PathBuf::from), PathBuf::from(tls.file));
+    let mut candidates = ca_file.into_iter().chain([node_file.with_file_name(CA_FILE), node_file]);
+    candidates.find(|file| std::fs::File::open(file).is_ok())
 }
 
 impl Options {

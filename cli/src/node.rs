@@ -44,7 +44,12 @@ fn security(status: &v1::Security) -> String {
         let until = expiries("node").next().unwrap_or(status.certificate_expires_unix_ms);
         lines[0] += &format!(", certificate {:.16} until {:.10}", status.certificate, time::show(until));
     }
-    for (kind, name) in [("ca", "CA certificate"), ("public", "Public certificate")] {
+    for (kind, name) in [
+        ("ca", "CA certificate"),
+        ("public", "Public certificate"),
+        ("etcd", "Certificate of the etcd port"),
+        ("etcd_client_ca", "CA of etcd clients"),
+    ] {
         lines.extend(expiries(kind).min().map(|until| format!("  {name} until {:.10}", time::show(until))));
     }
     if !status.certificate_problem.is_empty() {

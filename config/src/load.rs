@@ -107,7 +107,17 @@ pub(crate) fn known_keys() -> Vec<(String, Vec<String>)> {
     full.server.advertise_addr = Some(String::new());
     full.cluster.node_id = Some(String::new());
     full.cluster.zone = Some(String::new());
-    full.tls.public_file = Some(String::new());
+    let (tls, etcd) = (&mut full.tls, &mut full.etcd);
+    for file in [
+        &mut tls.key_file,
+        &mut tls.ca_file,
+        &mut tls.public_file,
+        &mut etcd.cert_file,
+        &mut etcd.key_file,
+        &mut etcd.client_ca_file,
+    ] {
+        *file = Some(String::new());
+    }
     full.audit.file = Some(String::new());
     let Ok(toml::Value::Table(sections)) = toml::Value::try_from(&full) else {
         return Vec::new();

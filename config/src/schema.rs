@@ -53,8 +53,8 @@ pub struct Server {
     /// traffic. Set it to their health check interval multiplied by their failure threshold. Applies only if `/readyz`
     /// was polled regularly in the last minute. Since 0.2.
     pub drain_ms: u64,
-    /// Origins that may call the REST API from a browser (CORS), such as `["https://app.example"]` or `["*"]`. Requests
-    /// from other origins are rejected. Since 0.2.
+    /// Origins that may call the REST API and the etcd API from a browser (CORS), such as `["https://app.example"]` or
+    /// `["*"]`. Other origins are rejected, except for [etcd calls with a token](etcd.md#browsers). Since 0.2.
     pub origins: Vec<String>,
     /// Whether the list of slow requests shows keys (up to their last `/`) and the console shows partition boundaries.
     /// Since 0.2.
@@ -392,6 +392,10 @@ pub struct Tls {
     /// PEM file that contains the node's private key, its certificate and the CA certificates. Changes to the file take
     /// effect within two seconds. Since 0.2.
     pub file: String,
+    /// PEM file with the node's private key, if that is not in `file`. Since 0.4.
+    pub key_file: Option<String>,
+    /// PEM file with the trusted CAs. If it is set, the CAs in `file` only complete the node's own chain. Since 0.4.
+    pub ca_file: Option<String>,
     /// PEM file with a separate key and certificate to present to clients, for example one issued by a CA that browsers
     /// trust. A client still gets the certificate in `file` if only that one is valid for the name that it requests, or
     /// for the IP address that the CLI or the Rust client uses. Since 0.2.
@@ -424,7 +428,13 @@ impl TlsMode {
 
 impl Default for Tls {
     fn default() -> Self {
-        Tls { mode: TlsMode::Off, file: "/etc/mareedb/node.pem".into(), public_file: None }
+        Tls {
+            mode: TlsMode::Off,
+            file: "/etc/mareedb/node.pem".into(),
+            key_file: None,
+            ca_file: None,
+            public_file: None,
+        }
     }
 }
 
@@ -465,6 +475,14 @@ pub struct Etcd {
     /// Interval between progress notifications on an idle watch that has requested them. Between 100 and 3,600,000.
     /// Since 0.3.
     pub progress_ms: u64,
+    /// PEM file with the certificate and chain that this port presents instead of the node's own, such as etcd's
+    /// `server.crt`. Requires `tls.mode`. See [existing certificates](tls.md#keep-the-certificates-of-etcd). Since 0.4.
+    pub cert_file: Option<String>,
+    /// PEM file with the private key for `cert_file`, if that is not in the same file. Since 0.4.
+    pub key_file: Option<String>,
+    /// PEM file with further CAs for the clients of this port. Their certificates name a user by the common name, and
+    /// never a node. Requires `tls.mode`. Since 0.4.
+    pub client_ca_file: Option<String>,
 }
 impl Default for Etcd {
     fn default() -> Self {
@@ -475,6 +493,9 @@ impl Default for Etcd {
             quota_bytes: 0,
             history_ms: 0,
             progress_ms: 5_000,
+            cert_file: None,
+            key_file: None,
+            client_ca_file: None,
         }
     }
 }

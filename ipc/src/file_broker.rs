@@ -5,6 +5,7 @@ use crate::wire::{decode, encode};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::marker::PhantomData;
@@ -24,6 +25,8 @@ pub const ADMIN_FD: &str = "MAREEDB_ADMIN_FD";
 pub const USERS_MARKER_FD: &str = "MAREEDB_USERS_MARKER_FD";
 /// Requested capacity of the audit log pipe, in bytes. The system limit may be lower.
 pub const AUDIT_PIPE_BYTES: i32 = 1 << 20;
+/// The size limit of a [`SharedValue`]. It allows for seven certificate files of 1 MiB each.
+const VALUE_BYTES_MAX: usize = 8 << 20;
 
 /// The node's most recent valid certificate files.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,10 +35,8 @@ pub struct Certificates {
     pub node: String,
     /// The time of validation, in Unix seconds.
     pub checked_unix_s: u64,
-    /// The content of `tls.file`.
-    pub own: Vec<u8>,
-    /// The content of `tls.public_file`.
-    pub public: Option<Vec<u8>>,
+    /// The content of each file, by the name of its setting.
+    pub files: BTreeMap<String, Vec<u8>>,
     /// The reason why the files currently on disk were rejected, if they were.
     pub problem: Option<String>,
 }
@@ -88,7 +89,7 @@ impl<T: Serialize + DeserializeOwned> SharedValue<T> {
         let mut header = [[0; 4]; 2];
         self.0.read_exact_at(header.as_flattened_mut(), 0).ok()?;
         let [len, checksum] = header.map(u32::from_le_bytes);
-        let mut body = vec![0; usize::try_from(len).ok().filter(|len| *len < 1 << 22)?];
+        let mut body = vec![0; usize::try_from(len).ok().filter(|len| *len < VALUE_BYTES_MAX)?];
         self.0.read_exact_at(&mut body, 8).ok()?;
         decode(&body).ok().filter(|_| crc32c::crc32c(&body) == checksum)
     }

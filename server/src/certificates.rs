@@ -8,7 +8,7 @@ use mareedb_config::{Config, TlsMode};
 use mareedb_ipc::ExitCode;
 use mareedb_ipc::file_broker::{Certificates, SharedValue};
 use mareedb_ipc::world::wall_ms;
-use mareedb_tls::{FILE_BYTES_MAX, NodeTls, PemError, PemFile};
+use mareedb_tls::{FILE_BYTES_MAX, Files, NodeTls, PemError};
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
@@ -24,45 +24,46 @@ pub struct Problem {
 }
 
 fn problem(setting: &str, path: &str, reason: &PemError) -> Problem {
-    let code = if *reason == PemError::NoAuthority { ExitCode::Config } else { ExitCode::Unavailable };
-    Problem { text: format!("{setting}: {path} {reason}"), code }
+    let has_no_ca = *reason == PemError::NoAuthority;
+    let code = if has_no_ca { ExitCode::Config } else { ExitCode::Unavailable };
+    let alternative = if has_no_ca && setting == "tls.file" { ", or set tls.ca_file" } else { "" };
+    Problem { text: format!("{setting}: {path} {reason}{alternative}"), code }
 }
 
 fn read_file(setting: &str, path: &str) -> Result<Vec<u8>, Problem> {
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
     read.map(|_| bytes).map_err(|error| {
-        let reason = format!(
-            "cannot be read: {error}. Run maree-db-cli cert install FILE to install a certificate that the node's \
-             user can read"
-        );
-        problem(setting, path, &PemError::Other(reason))
+        let remedy = match setting {
+            "tls.file" => "Run maree-db-cli cert install FILE to install a certificate that the node's user can read",
+            _ => "Check that the file exists and that the node's user can read it",
+        };
+        problem(setting, path, &PemError::Other(format!("cannot be read: {error}. {remedy}")))
     })
+}
+
+fn read_files(config: &Config) -> Result<Files, Problem> {
+    config.certificate_files().map(|(setting, path)| Ok((setting.to_owned(), read_file(setting, path)?))).collect()
 }
 
 /// Reads the certificate files without validating them.
+///
+/// Kubernetes replaces all files of a Secret at once, which can happen between two of the reads. The result is then a
+/// mix of old and new files, and differs from that of a second pass.
 fn read(config: &Config, node: String) -> Result<Certificates, Problem> {
-    let public = config.tls.public_file.as_ref();
-    Ok(Certificates {
-        node,
-        checked_unix_s: wall_ms() / 1_000,
-        own: read_file("tls.file", &config.tls.file)?,
-        public: public.map(|path| read_file("tls.public_file", path)).transpose()?,
-        problem: None,
-    })
+    let (first, second) = (read_files(config).ok(), read_files(config).ok());
+    let files = match first {
+        Some(files) if second.as_ref() == Some(&files) => files,
+        _ => read_files(config)?,
+    };
+    Ok(Certificates { node, checked_unix_s: wall_ms() / 1_000, files, problem: None })
 }
 
 /// Validates the certificates and returns their expiry time in Unix seconds.
-fn check(config: &Config, files: &Certificates) -> Result<u64, Problem> {
-    let public = files.public.as_ref().zip(config.tls.public_file.as_ref()).map(|(bytes, path)| {
-        let public = PemFile::parse(bytes).and_then(|public| public.certificate().map(drop).map(|()| public));
-        public.map_err(|reason| problem("tls.public_file", path, &reason))
-    });
-    let public = public.transpose()?;
-    PemFile::parse(&files.own)
-        .and_then(|own| NodeTls::new(&own, public.as_ref(), &config.cluster.name, &files.node, files.checked_unix_s))
+fn check(config: &Config, read: &Certificates) -> Result<u64, Problem> {
+    NodeTls::from_files(&read.files, &config.cluster.name, &read.node, read.checked_unix_s)
         .map(|tls| tls.expires_unix_s)
-        .map_err(|reason| problem("tls.file", &config.tls.file, &reason))
+        .map_err(|error| problem(error.setting, config.certificate_path(error.setting), &error.reason))
 }
 
 /// Reads and validates the certificates. Returns them with their expiry time, or `None` if TLS is off.
@@ -79,13 +80,13 @@ pub fn load(config: &Config) -> Result<Option<(Certificates, u64)>, Problem> {
 /// Re-reads and validates the certificates. Returns `None` if they are identical to those in use.
 fn reload(config: &Config, (current, expires): &(Certificates, u64)) -> Result<Option<(Certificates, u64)>, String> {
     let files = read(config, current.node.clone()).map_err(|problem| problem.text)?;
-    if (&files.own, &files.public) == (&current.own, &current.public) {
+    if files.files == current.files {
         return Ok(None);
     }
     let new_expiry = check(config, &files).map_err(|problem| problem.text)?;
     if new_expiry < files.checked_unix_s.min(*expires) {
-        return Err("the new certificate has expired: \
-                    renew it with maree-db-cli cert renew, then run maree-db-cli cert install"
+        return Err("the new certificate has expired: renew it with its issuer, or with maree-db-cli cert renew and \
+                    maree-db-cli cert install"
             .into());
     }
     Ok(Some((files, new_expiry)))

@@ -9,7 +9,7 @@ use clap::Args;
 use mareedb_api::time;
 use mareedb_client::read_pem_file;
 use mareedb_config::{Config, TlsMode};
-use mareedb_tls::{NodeTls, PemError, PemFile};
+use mareedb_tls::{Files, NodeTls, PemError, PemFile};
 use nix::unistd::{User, geteuid};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -27,18 +27,25 @@ pub struct Install {
     force: bool,
 }
 
-fn check(pem_file: &PemFile, config: &Config) -> Result<NodeTls, PemError> {
-    let name = config.with_default_name(config.recorded_name()).node_name();
-    NodeTls::new(pem_file, None, &config.cluster.name, &name, crate::now_ms() / 1_000)
+fn node_name(config: &Config) -> String {
+    config.with_default_name(config.recorded_name()).node_name()
 }
 
-/// Validates the certificate file that the configuration refers to.
+fn check(pem_file: &PemFile, config: &Config) -> Result<NodeTls, PemError> {
+    NodeTls::new(pem_file, None, &config.cluster.name, &node_name(config), crate::now_ms() / 1_000)
+}
+
+/// Validates the certificate files that the configuration refers to.
 ///
 /// # Errors
-/// Returns the reason why the node would not start with this file.
+/// Returns the reason why the node would not start with these files.
 pub fn check_installed(config: &Config) -> Result<(), String> {
-    let (pem_file, _) = read_pem_file(Path::new(&config.tls.file)).map_err(|error| error.to_string())?;
-    check(&pem_file, config).map(drop).map_err(|reason| format!("{} {reason}", config.tls.file))
+    let mut files = Files::new();
+    for (setting, path) in config.certificate_files() {
+        files.insert(setting.into(), std::fs::read(path).map_err(|error| format!("{path}: {error}"))?);
+    }
+    let checked = NodeTls::from_files(&files, &config.cluster.name, &node_name(config), crate::now_ms() / 1_000);
+    checked.map(drop).map_err(|error| format!("{} {}", config.certificate_path(error.setting), error.reason))
 }
 
 /// Returns the node's user and group: the owner of the data directory, or else the package's `mareedb` user. Returns
@@ -84,6 +91,13 @@ impl Install {
 
     pub fn run(self, settings: &Path, format: Format) -> Result<Exit, Failure> {
         let before = mareedb_config::load(settings).map_err(|problems| Failure::Usage(problems.to_string()))?;
+        if before.tls.key_file.is_some() || before.tls.ca_file.is_some() {
+            return Err(Failure::Local(
+                "this node reads its key or its CAs from separate files; nothing was changed\n       Replace those \
+                 files instead, or remove tls.key_file and tls.ca_file from the configuration."
+                    .into(),
+            ));
+        }
         let (pem_file, bytes) = read_pem_file(&self.file)?;
         let (mut config, mut changes) = (before.clone(), Vec::new());
         let identity = pem_file.certificate().ok().and_then(|it| it.identity.as_ref());

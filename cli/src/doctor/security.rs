@@ -7,10 +7,11 @@ use std::io::ErrorKind;
 
 pub fn findings(machine: &Machine) -> Vec<Finding> {
     let Some(reported) = machine.node.as_ref().and_then(|node| node.security.as_ref()) else {
-        let is_denied = std::fs::File::open(&machine.config.tls.file)
-            .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
-        if is_denied && machine.config.tls.mode != TlsMode::Off {
-            let message = format!("you have no permission to read {}", machine.config.tls.file);
+        let is_denied =
+            |path: &&String| std::fs::File::open(path).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied);
+        let denied = machine.config.certificate_files().map(|(_, path)| path).find(is_denied);
+        if let Some(path) = denied.filter(|_| machine.config.tls.mode != TlsMode::Off) {
+            let message = format!("you have no permission to read {path}");
             return vec![Finding::new(
                 "certificate",
                 Severity::Unknown,

@@ -236,11 +236,11 @@ fn apply_fields(policy: &mut v1::Policy, change: &v1::AuthChange, secrets: &Secr
 fn check_names<'a>(kind: &str, names: impl Iterator<Item = &'a String>) -> Result<(), ApiError> {
     let mut seen = BTreeSet::new();
     for name in names {
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@:".contains(&byte);
         if !(1..=USER_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) || name == "anonymous" {
             let rule = format!(
-                "it must consist of 1 to {USER_BYTES_MAX} letters, digits or the characters - _ . @ and must not be \
-                 'anonymous'"
+                "it must consist of 1 to {USER_BYTES_MAX} letters, digits or the characters - _ . @ : and must not \
+                 be 'anonymous'"
             );
             return Err(ApiError::bad_request(format!("invalid {kind} name '{}': {rule}", sanitize(name))));
         }

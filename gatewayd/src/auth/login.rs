@@ -54,8 +54,9 @@ pub(super) struct LoginToken {
 
 impl LoginToken {
     pub(super) fn parse(text: &str, now_unix_ms: u64) -> Option<LoginToken> {
-        let (user, rest) = text.strip_prefix(PREFIX)?.split_once(':')?;
-        let (expiry, mac) = rest.split_once(':')?;
+        // The user's name may contain colons.
+        let (rest, mac) = text.strip_prefix(PREFIX)?.rsplit_once(':')?;
+        let (user, expiry) = rest.rsplit_once(':')?;
         Some(LoginToken {
             user: user.into(),
             expires_unix_ms: expiry.parse().ok()?,

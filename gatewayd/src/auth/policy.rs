@@ -50,6 +50,12 @@ pub(crate) fn has_etcd_permissions(policy: &v1::Policy) -> bool {
     all.flatten().any(|permissions| !permissions.etcd_read.is_empty() || !permissions.etcd_write.is_empty())
 }
 
+/// Whether the name of a user or a role contains a colon.
+pub(crate) fn has_colon_in_name(policy: &v1::Policy) -> bool {
+    let mut names = policy.users.iter().map(|user| &user.name).chain(policy.roles.iter().map(|role| &role.name));
+    names.any(|name| name.contains(':'))
+}
+
 /// Returns the auth mode. An unknown mode from a later release is treated as the strictest one.
 pub(crate) fn mode_of(policy: &v1::Policy) -> AuthMode {
     match policy.mode.as_str() {

@@ -143,7 +143,7 @@ fn invalid_or_misleading_policy_changes_are_rejected() {
         (r#"{"change_user": {"name": "anna", "revoke": {"reads": ["b/"]}}}"#, "unknown field"),
         (r#"{"change_user": {"name": "anna", "grant": {"roles": ["none"]}}}"#, "role 'none' does not exist"),
         (r#"{"add_user": {"name": "anna"}}"#, "already"),
-        (r#"{"add_user": {"name": "a:b"}}"#, "invalid user name"),
+        (r#"{"add_user": {"name": "a,b"}}"#, "invalid user name"),
         (r#"{"remove_role": "all"}"#, "still granted to anonymous"),
         (r#"{"remove_user": "anna", "turn_on": true}"#, "exactly one"),
         (

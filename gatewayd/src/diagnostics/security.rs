@@ -27,13 +27,20 @@ fn expiry(node: &str, certificate: &v1::NeededCertificate, now_ms: u64) -> Optio
     let (subject, effect) = match certificate.kind.as_str() {
         "ca" => (format!("a CA in the certificate chain of {node}"), with_grace),
         "public" => (format!("the certificate in tls.public_file of {node}"), "After expiry, clients reject the node."),
+        "etcd" => {
+            (format!("the certificate in etcd.cert_file of {node}"), "After expiry, etcd clients reject the node.")
+        }
+        "etcd_client_ca" => {
+            (format!("a CA in etcd.client_ca_file of {node}"), "After expiry, the node rejects that CA's clients.")
+        }
         _ => (format!("the certificate of {node}"), with_grace),
     };
     let verb = if left_ms == 0 { "expired" } else { "expires" };
     let message = format!("{subject} {verb} on {:.10}", mareedb_api::time::show(certificate.expires_unix_ms));
     let remedy = match certificate.kind.as_str() {
         "ca" => " Get a new certificate from a CA that expires later.",
-        "public" => " Renew the certificate with its issuer and replace the file. No restart is needed.",
+        "etcd_client_ca" => " Renew the CA, or remove it from the file if it is unused. No restart is needed.",
+        "public" | "etcd" => " Renew the certificate with its issuer and replace the file. No restart is needed.",
         _ => "",
     };
     let found = finding(CERTIFICATE_EXPIRES, &message)
@@ -43,7 +50,7 @@ fn expiry(node: &str, certificate: &v1::NeededCertificate, now_ms: u64) -> Optio
         .with_runbook(TLS);
     let install = format!("maree-db-cli cert install {node}.pem");
     Some(match certificate.kind.as_str() {
-        "public" => found,
+        "public" | "etcd" | "etcd_client_ca" => found,
         "ca" => found.with_command(format!("On {node}, install a certificate from a CA that expires later:"), install),
         _ => found
             .with_command("On the host that has the CA key:", format!("maree-db-cli cert renew {node}.pem"))
@@ -98,6 +105,22 @@ fn member_findings(node: &str, report: &v1::Security, now_ms: u64) -> impl Itera
     .chain(expiries(node, report, now_ms))
 }
 
+/// Returns a finding if a node has CAs for etcd clients, but also serves clients without credentials. Operators expect
+/// that CA to keep others out, as it does with etcd's `--client-cert-auth`.
+fn optional_client_certificates(node: &str, report: &v1::Security) -> Option<v1::Reason> {
+    let has_client_ca = report.needed_certificates.iter().any(|it| it.kind == "etcd_client_ca");
+    let message = format!("{node} has etcd.client_ca_file, but also serves clients without a certificate");
+    let explanation = "Anyone who can reach a port can read and write all keys until the cluster requires credentials.";
+    (has_client_ca && matches!(report.auth_mode.as_str(), "off" | "on")).then(|| {
+        finding("CLIENT_CERTIFICATES_OPTIONAL", &message)
+            .level(level::INFO)
+            .with_node(node)
+            .with_summary(&message, explanation)
+            .with_command("Add a user for each common name, and then run:", "maree-db-cli auth close")
+            .with_runbook("docs/users.md")
+    })
+}
+
 pub(super) fn findings(input: &DiagnosticInput<'_>, view: &ClusterView) -> Vec<v1::Reason> {
     let report = |name| input.recent_stats(name)?.status.as_ref()?.security.as_ref();
     let online = view.members.iter().filter(|member| member.online);
@@ -116,6 +139,7 @@ pub(super) fn findings(input: &DiagnosticInput<'_>, view: &ClusterView) -> Vec<v
             notice.with_summary(format!("{node} does not require TLS"), explanation).with_runbook("docs/users.md"),
         );
     }
+    found.extend(all.iter().find_map(|(node, report)| optional_client_certificates(node, report)));
     let is_closed = |(_, report): &&(&str, &v1::Security)| report.auth_mode == "closed";
     if let Some((open, _)) =
         all.iter().find(|it| !is_closed(it)).filter(|_| input.is_bft && all.iter().any(|it| is_closed(&it)))
@@ -163,9 +187,13 @@ mod tests {
 
     #[test]
     fn cert_renew_is_suggested_only_for_the_node_certificate() {
-        for (kind, named, renews) in
-            [("node", "the certificate of", true), ("ca", "a CA", false), ("public", "public_file", false)]
-        {
+        for (kind, named, renews) in [
+            ("node", "the certificate of", true),
+            ("ca", "a CA", false),
+            ("public", "public_file", false),
+            ("etcd", "etcd.cert_file", false),
+            ("etcd_client_ca", "client_ca_file", false),
+        ] {
             let found = found(kind, 90 * DAY_MS, DAY_MS).unwrap();
             assert!(found.message.contains(named), "{found:?}");
             assert_eq!(format!("{found:?}").contains("cert renew"), renews, "{found:?}");

@@ -8,6 +8,7 @@ use crate::auth::audit::{Entry, Event, Subject};
 use crate::auth::{
     Caller, Client, Grant, Keys, Marker, Policy, ReadConsistency, Requirement, Space, Transport, unauthenticated,
 };
+use crate::text::sanitize;
 use bytes::Bytes;
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode};
@@ -265,8 +266,11 @@ impl Router {
             if certificate.fingerprints().any(|it| policy.document.refused_certificates.contains(it)) {
                 return Err(unauthenticated("the certificate is on the cluster's revocation list"));
             }
+            // As in etcd, a token overrides a common name. Clients such as Patroni send both, for different names.
+            let common_name = certificate.user_by_common_name().filter(|_| caller.credential.is_none());
             named = certificate
                 .name_of(Kind::User, &self.config.cluster.name)
+                .or(common_name)
                 .map(|name| (name, certificate.expires_unix_s));
         }
         if policy.mode == AuthMode::Off && !by_credentials {
@@ -288,8 +292,13 @@ impl Router {
             (_, Some(grant)) => Ok(grant.clone()),
             (Some((name, _)), None) => match policy.user(name) {
                 Some((_, grant)) => Ok(grant.clone()),
-                None => Err(unauthenticated(format!("the certificate belongs to {name}, but no such user exists"))
-                    .with_remedy(format!("Ask an admin to add the user: maree-db-cli user add {name} --no-password"))),
+                None => {
+                    let name = sanitize(name);
+                    Err(unauthenticated(format!("the certificate belongs to {name}, but no such user exists"))
+                        .with_remedy(format!(
+                            "Ask an admin to add the user: maree-db-cli user add {name} --no-password"
+                        )))
+                }
             },
             (None, None) => Ok(policy.anonymous.clone()),
         }

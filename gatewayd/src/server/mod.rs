@@ -135,13 +135,17 @@ type ServeResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 /// Identifies the client and reads enough bytes to detect the protocol. Returns `None` if the connection closes first,
 /// as with a TCP health check.
-async fn open(context: &ServerContext, mut stream: MovableStream) -> io::Result<Option<(Socket, Client, Vec<u8>)>> {
+async fn open(
+    context: &ServerContext,
+    mut stream: MovableStream,
+    port: Port,
+) -> io::Result<Option<(Socket, Client, Vec<u8>)>> {
     let tcp = stream.get()?;
     let (tls, from) = (&context.peers.tls, tcp.peer_addr()?.ip().to_canonical());
     let mut client = Client { address: Some(from), is_local: is_local(tcp), ..Client::local(Transport::Plain) };
     let mut first = [0];
     let mut socket: Socket = if tls.mode() != TlsMode::Off && tcp.peek(&mut first).await? > 0 && first == [HANDSHAKE] {
-        let secured = tls.accept(stream, from).await.inspect_err(|error| {
+        let secured = tls.accept(stream, from, port == Port::Etcd).await.inspect_err(|error| {
             if let Some(reason) = mareedb_tls::tls_error(error) {
                 context.router.audit.handshake_failed(from, &mareedb_tls::explain(reason));
             }
@@ -202,7 +206,7 @@ async fn serve_connection(
     let renewals = context.peers.tls.renewals();
     // The future is boxed because the handshake briefly needs several kilobytes.
     let Some((stream, client, first)) =
-        with_setup_timeout(&context, Box::pin(open(&context, stream))).await.transpose()?.flatten()
+        with_setup_timeout(&context, Box::pin(open(&context, stream, port))).await.transpose()?.flatten()
     else {
         return Ok(());
     };

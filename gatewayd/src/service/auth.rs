@@ -2,7 +2,7 @@
 
 use crate::auth::caller::{TOKEN_PREFIX, token_hash};
 use crate::auth::password::{PASSWORD_BYTES, random};
-use crate::auth::policy::{has_etcd_permissions, is_used, mode_of};
+use crate::auth::policy::{has_colon_in_name, has_etcd_permissions, is_used, mode_of};
 use crate::auth::{Caller, Policy, ReadConsistency, Requirement, Secrets, Transport, apply};
 use crate::router::Router;
 use crate::service::cluster::{ClusterAdmin, precondition};
@@ -14,7 +14,7 @@ use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::TlsMode;
 use mareedb_ipc::wire::decode_first;
-use mareedb_ipc::wire::stable::command::ETCD_LEVEL;
+use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, SCALE_LEVEL};
 use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::stable::members::{AUDIT_RECORD_PREFIX, AuditRecord, MembersAction};
 use mareedb_ipc::world::wall_ms;
@@ -169,6 +169,10 @@ impl AuthService {
             if has_etcd_permissions(&next) && !self.router.is_bft() {
                 // MEM-6: a node of release 0.2.0 would drop these permissions with its next change to the policy.
                 self.router.await_level(ETCD_LEVEL, deadline).await?;
+            }
+            if has_colon_in_name(&next) && !self.router.is_bft() {
+                // MEM-6: a node of release 0.3.0 would find the policy invalid, and reject every change to it.
+                self.router.await_level(SCALE_LEVEL, deadline).await?;
             }
             if !before.is_used() {
                 self.require_tls(deadline).await?;

@@ -11,7 +11,7 @@ use mareedb_ipc::file_broker::{
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{DaemonError, ExitCode};
 use mareedb_planted::planted;
-use mareedb_tls::{Expiring, Validity};
+use mareedb_tls::{EtcdExpiring, Expiring, FileError, NodeTls};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,17 +21,22 @@ const AUDIT_FLUSH_POLLS: u64 = 20;
 /// The number of polls between warnings about expiring certificates, which amounts to one day.
 const WARNING_POLLS: u64 = 2 * 86_400;
 
-fn needed_certificate((kind, validity): &(Expiring, Validity)) -> v1::NeededCertificate {
-    let kind = match kind {
-        Expiring::Node => "node",
-        Expiring::Authority => "ca",
-        Expiring::Public => "public",
-    };
-    v1::NeededCertificate {
+/// Returns the certificates that the node depends on.
+pub(crate) fn needed_certificates(node: &NodeTls) -> impl Iterator<Item = v1::NeededCertificate> {
+    let own = node.expiring.iter().map(|(kind, validity)| match kind {
+        Expiring::Node => ("node", validity),
+        Expiring::Authority => ("ca", validity),
+        Expiring::Public => ("public", validity),
+    });
+    let etcd = node.etcd_expiring().iter().map(|(kind, validity)| match kind {
+        EtcdExpiring::ClientCa => ("etcd_client_ca", validity),
+        _ => ("etcd", validity),
+    });
+    own.chain(etcd).map(|(kind, validity)| v1::NeededCertificate {
         kind: kind.into(),
         begins_unix_ms: validity.from_unix_s.saturating_mul(1_000),
         expires_unix_ms: validity.until_unix_s.saturating_mul(1_000),
-    }
+    })
 }
 
 /// Returns this node's security status, except for the sandbox status, which the supervisor reports.
@@ -41,7 +46,7 @@ pub(crate) fn status(router: &Router) -> v1::Security {
     v1::Security {
         tls_mode: tls.mode().as_str().into(),
         certificate: node.as_ref().map(|node| node.certificate.fingerprint.clone()).unwrap_or_default(),
-        needed_certificates: node.iter().flat_map(|node| &node.expiring).map(needed_certificate).collect(),
+        needed_certificates: node.as_deref().into_iter().flat_map(needed_certificates).collect(),
         certificate_expires_unix_ms: node.map_or(0, |node| node.expires_unix_s.saturating_mul(1_000)),
         certificate_problem: tls.problem().unwrap_or_default(),
         tls_problems: router.peers().tls_problems(),
@@ -72,11 +77,11 @@ pub(crate) fn start(router: Arc<Router>) -> Result<(), DaemonError> {
         if let Some(problem) = problem.as_ref().and_then(SharedValue::read) {
             *poll_router.audit.problem.lock() = problem;
         }
-        if let Some(Err(reason)) =
+        if let Some(Err(FileError { setting, reason, .. })) =
             certificates.as_ref().and_then(SharedValue::read).map(|files| poll_router.peers().tls.install(files))
         {
             tracing::error!(
-                "the certificate provided by the supervisor {reason}. \
+                "the supervisor's copy of {setting} {reason}. \
                  See docs/runbooks/certificate.md"
             );
         }

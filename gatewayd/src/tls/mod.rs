@@ -13,10 +13,11 @@ use key_exchange::KeyExchanges;
 use mareedb_api::ApiError;
 use mareedb_config::{Config, TlsMode};
 use mareedb_ipc::file_broker::Certificates;
+use mareedb_ipc::world::wall_ms;
 use mareedb_planted::planted;
 use mareedb_tls::rustls::pki_types::ServerName;
 use mareedb_tls::rustls::server::Acceptor;
-use mareedb_tls::{Certificate, Kind, NodeTls, PEER_PROTOCOL, PemError, PemFile};
+use mareedb_tls::{Certificate, FileError, Kind, NodeTls, PEER_PROTOCOL};
 use read_ahead::ReadAhead;
 use socket2::SockRef;
 use std::collections::BTreeSet;
@@ -38,6 +39,8 @@ pub(crate) const HANDSHAKE: u8 = 0x16;
 const HANDSHAKES: (u32, Duration) = (256, Duration::from_millis(4));
 /// A handshake that the rate limit would delay for longer than this is rejected.
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(5);
+/// The time before the expiry of its certificate at which an etcd client is asked to reconnect.
+const RECONNECT_MARGIN: Duration = Duration::from_secs(5);
 
 /// A bidirectional byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -132,23 +135,21 @@ impl Tls {
     }
 
     /// Installs the certificates that the supervisor has published.
-    pub(crate) fn install(&self, files: Certificates) -> Result<(), PemError> {
+    pub(crate) fn install(&self, files: Certificates) -> Result<(), FileError> {
         let node = match &*self.state.borrow() {
             state if state.files == files => return Ok(()),
-            state if (&state.files.own, &state.files.public) == (&files.own, &files.public) => None,
-            state => {
-                let (own, public) =
-                    (PemFile::parse(&files.own)?, files.public.as_deref().map(PemFile::parse).transpose()?);
-                Some(NodeTls::new(&own, public.as_ref(), &state.cluster, &files.node, files.checked_unix_s)?)
-            }
+            state if state.files.files == files.files => None,
+            state => Some(NodeTls::from_files(&files.files, &state.cluster, &files.node, files.checked_unix_s)?),
         };
         self.state.send_modify(|state| {
             state.files = files;
             let Some(node) = node else { return };
             let until = mareedb_api::time::show(node.certificate.expires_unix_s.saturating_mul(1_000));
             tracing::info!(certificate = node.certificate.fingerprint, until, "TLS is {}", state.mode.as_str());
-            let mut before = state.node.iter().flat_map(|before| &before.authorities);
-            let removed_ca = before.any(|authority| !node.authorities.contains(authority));
+            let removed_ca = state.node.as_ref().is_some_and(|before| {
+                before.authorities.iter().any(|it| !node.authorities.contains(it))
+                    || before.etcd_authorities().iter().any(|it| !node.etcd_authorities().contains(it))
+            });
             state.renewals = (state.renewals.0 + 1, state.renewals.1 + u64::from(removed_ca));
             state.node = Some(Arc::new(node));
         });
@@ -208,8 +209,9 @@ impl Tls {
         Renewals(self.state.borrow().renewals)
     }
 
-    /// Completes when a connection must be re-established, because its certificate is denied or may come from a removed
-    /// CA. For a peer connection without a certificate, completes when plaintext becomes forbidden or TLS may now work.
+    /// Completes when a connection must be re-established, because its certificate is denied, may come from a removed
+    /// CA, or [is about to expire](time_to_reconnect). For a peer connection without a certificate, completes when
+    /// plaintext becomes forbidden or TLS may now work.
     pub(crate) async fn outdated(&self, Renewals(since): Renewals, certificate: Option<&Certificate>) {
         // A client stays connected and gets an error on its next request instead.
         let closes_if_denied =
@@ -218,12 +220,17 @@ impl Tls {
             Some(it) => state.renewals.1 != since.1 || (closes_if_denied && state.denies(it)),
             None => state.renewals.0 != since.0 || state.required_reason(true).is_some(),
         };
-        // The sender lives in `self`.
-        let _ = self.state.subscribe().wait_for(is_outdated).await;
+        let mut states = self.state.subscribe();
+        let expiry = certificate.filter(|it| it.user_by_common_name().is_some()).and_then(time_to_reconnect);
+        tokio::select! {
+            // The sender lives in `self`.
+            _ = states.wait_for(is_outdated) => {}
+            () = tokio::time::sleep(expiry.unwrap_or_default()), if expiry.is_some() => {}
+        }
     }
 
     /// Performs the server side of a TLS handshake. The caller must enforce a timeout.
-    pub(crate) async fn accept(&self, stream: MovableStream, from: IpAddr) -> io::Result<Secured> {
+    pub(crate) async fn accept(&self, stream: MovableStream, from: IpAddr, is_etcd_port: bool) -> io::Result<Secured> {
         let handshake = LazyConfigAcceptor::new(Acceptor::default(), ReadAhead::new(stream)).await?;
         let protocols = handshake.client_hello().alpn();
         let is_node = protocols.is_some_and(|mut all| all.any(|one| one == PEER_PROTOCOL));
@@ -243,11 +250,20 @@ impl Tls {
             tokio::time::sleep(wait).await;
         }
         let node = self.node().ok_or(io::ErrorKind::Unsupported)?;
-        let config = if is_node { node.peers.clone() } else { node.for_client(&handshake.client_hello()) };
+        // SEC-18: the CAs of etcd clients apply on no other port, and to no peer.
+        let is_etcd_client = is_etcd_port && !is_node;
+        let config = match (is_node, is_etcd_client) {
+            (true, _) => node.peers.clone(),
+            (_, true) => node.for_etcd_client(&handshake.client_hello()),
+            _ => node.for_client(&handshake.client_hello()),
+        };
         let exchanges = if is_node { &self.node_exchanges } else { &self.client_exchanges };
         let exchange = move || check_connected(handshake.io.get_ref()).map(|()| handshake.into_stream(config));
         let stream = async { exchanges.run(exchange).await??.await }.await.inspect_err(count_failure)?;
-        let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| node.client_certificate(chain));
+        let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| match is_etcd_client {
+            true => node.etcd_client_certificate(chain, wall_ms() / 1_000),
+            false => node.client_certificate(chain),
+        });
         Ok(Secured { socket: Box::new(stream), certificate, is_node })
     }
 
@@ -261,6 +277,15 @@ impl Tls {
         let certificate = presented.and_then(Certificate::read).ok_or(io::ErrorKind::InvalidData)?;
         Ok((Box::new(stream), certificate))
     }
+}
+
+/// Returns the time after which a client that is named by its common name must reconnect. etcd's clients present a
+/// renewed certificate only on a new connection, and would get errors on the old one from the expiry on.
+fn time_to_reconnect(certificate: &Certificate) -> Option<Duration> {
+    let valid_until_ms = certificate.expires_unix_s.saturating_add(1).saturating_mul(1_000);
+    let left = Duration::from_millis(valid_until_ms.saturating_sub(wall_ms()));
+    // A client that comes back with the same certificate stays until it has expired.
+    (!left.is_zero()).then(|| left.checked_sub(RECONNECT_MARGIN).unwrap_or(left))
 }
 
 /// SEC-6: fails if the client has closed the connection. On an overloaded node, clients time out and reconnect. Key

@@ -1,27 +1,59 @@
 //! Selects the certificate and the key exchange for a client from its hello.
 
-use crate::verify::NodeVerifier;
+use crate::node::requested_name;
 use crate::{PemError, PemFile, provider};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ClientHello;
+use rustls::server::danger::ClientCertVerifier;
 use rustls::{NamedGroup, ServerConfig};
 use std::sync::Arc;
 use webpki::EndEntityCert;
 
+/// The configurations for the clients of a port.
+pub(crate) struct PortConfigs {
+    own: ClientConfigs,
+    public: Option<ClientConfigs>,
+}
+
+impl PortConfigs {
+    pub(crate) fn new(
+        own: &PemFile,
+        public: Option<&PemFile>,
+        verifier: &Arc<dyn ClientCertVerifier>,
+    ) -> Result<PortConfigs, PemError> {
+        let public = public.map(|public| ClientConfigs::new(public, verifier)).transpose()?;
+        Ok(PortConfigs { own: ClientConfigs::new(own, verifier)?, public })
+    }
+
+    /// Returns a configuration that works for any client.
+    pub(crate) fn general(&self) -> Arc<ServerConfig> {
+        self.public.as_ref().unwrap_or(&self.own).all_groups.clone()
+    }
+
+    /// Returns the configuration with the public certificate, unless only the other is valid for the requested name.
+    pub(crate) fn select(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
+        let public = self
+            .public
+            .as_ref()
+            .filter(|public| requested_name(hello).is_none_or(|name| public.covers(&name) || !self.own.covers(&name)));
+        public.unwrap_or(&self.own).select(hello)
+    }
+}
+
 /// The configurations that present one certificate to clients.
-pub(crate) struct ClientConfigs {
+struct ClientConfigs {
     certificate: CertificateDer<'static>,
-    pub(crate) all_groups: Arc<ServerConfig>,
+    all_groups: Arc<ServerConfig>,
     without_p384: Arc<ServerConfig>,
 }
 
 impl ClientConfigs {
-    pub(crate) fn new(file: &PemFile, verifier: &NodeVerifier) -> Result<ClientConfigs, PemError> {
+    fn new(file: &PemFile, verifier: &Arc<dyn ClientCertVerifier>) -> Result<ClientConfigs, PemError> {
         let build = |provider: Arc<CryptoProvider>| {
             let mut config = ServerConfig::builder_with_provider(provider)
                 .with_safe_default_protocol_versions()?
-                .with_client_cert_verifier(verifier.clients.clone())
+                .with_client_cert_verifier(verifier.clone())
                 .with_cert_resolver(file.resolver()?);
             config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
             Ok::<_, PemError>(Arc::new(config))
@@ -36,14 +68,14 @@ impl ClientConfigs {
     }
 
     /// Returns whether the certificate is valid for `name`.
-    pub(crate) fn covers(&self, name: &ServerName<'_>) -> bool {
+    fn covers(&self, name: &ServerName<'_>) -> bool {
         EndEntityCert::try_from(&self.certificate)
             .is_ok_and(|parsed| parsed.verify_is_valid_for_subject_name(name).is_ok())
     }
 
     /// Returns a configuration that selects the client's preferred group, for which the client has sent a key share.
     /// rustls would select P-384 whenever the client supports it, at the cost of another round trip.
-    pub(crate) fn select(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
+    fn select(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
         let supported = &self.all_groups.crypto_provider().kx_groups;
         let mut offered = hello.named_groups().into_iter().flatten();
         match offered.find(|name| supported.iter().any(|group| group.name() == **name)) {

@@ -1,5 +1,5 @@
-//! Minimal DER support for two tasks that the libraries do not cover: deriving the alternative encodings of a
-//! signature, and adding the public key to a private key.
+//! Minimal DER support for the tasks that the libraries do not cover: deriving the alternative encodings of a
+//! signature, adding the public key to a private key, and finding a subject's common name.
 
 use rustls::pki_types::{PrivateKeyDer, PrivateSec1KeyDer};
 
@@ -8,6 +8,10 @@ const BIT_STRING: u8 = 0x03;
 const SEQUENCE: u8 = 0x30;
 /// The tag of the public key in an EC private key (RFC 5915).
 const PUBLIC_KEY: u8 = 0xa1;
+/// The encoded object identifier of a common name, 2.5.4.3.
+const COMMON_NAME: &[u8] = &[0x06, 3, 0x55, 4, 3];
+/// The tags of the string types that agree with UTF-8 on ASCII: UTF8, printable, Teletex and IA5.
+const STRINGS: [u8; 4] = [0x0c, 0x13, 0x14, 0x16];
 
 /// The group orders of P-256 and P-384 (FIPS 186-4), in 128-bit words. The CA may sign with either curve.
 const ORDERS: [&[u128]; 2] = [
@@ -35,15 +39,28 @@ fn split_element(bytes: &[u8]) -> Option<(Element<'_>, &[u8])> {
     Some((Element { encoded, content: &encoded[header..] }, rest))
 }
 
+/// Returns the elements at the start of `bytes`.
+fn elements(mut bytes: &[u8]) -> impl Iterator<Item = Element<'_>> {
+    std::iter::from_fn(move || {
+        let (element, rest) = split_element(bytes)?;
+        bytes = rest;
+        Some(element)
+    })
+}
+
 /// Returns the first `N` elements of a sequence.
 fn fields<const N: usize>(sequence: &[u8]) -> Option<[Element<'_>; N]> {
-    let mut rest = split_element(sequence).filter(|(element, _)| element.encoded[0] == SEQUENCE)?.0.content;
-    let all = std::iter::from_fn(|| {
-        let (element, after) = split_element(rest)?;
-        rest = after;
-        Some(element)
-    });
-    all.take(N).collect::<Vec<_>>().try_into().ok()
+    let content = split_element(sequence).filter(|(element, _)| element.encoded[0] == SEQUENCE)?.0.content;
+    elements(content).take(N).collect::<Vec<_>>().try_into().ok()
+}
+
+/// Returns the common name in the content of a subject. Returns `None` if there are several, because other programs
+/// disagree on which one counts.
+pub(crate) fn common_name(subject: &[u8]) -> Option<&str> {
+    let attributes = elements(subject).flat_map(|set| elements(set.content)).filter_map(|it| fields(it.encoded));
+    let mut names = attributes.filter_map(|[kind, value]| (kind.encoded == COMMON_NAME).then_some(value));
+    let name = names.next().filter(|name| names.next().is_none() && STRINGS.contains(&name.encoded[0]))?;
+    str::from_utf8(name.content).ok()
 }
 
 fn encode(tag: u8, parts: &[&[u8]]) -> Option<Vec<u8>> {

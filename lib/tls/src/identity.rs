@@ -65,6 +65,10 @@ pub struct Certificate {
     pub fingerprint: String,
     /// SHA-256 of each alternative encoding that the holder can derive without the CA's key.
     other_fingerprints: Vec<String>,
+    /// The subject's common name, or `None` unless it has exactly one.
+    common_name: Option<String>,
+    /// Whether a CA that may name users by their common name has issued the certificate.
+    pub(crate) is_common_name_trusted: bool,
     not_before_unix_s: u64,
     /// Last second of validity, in Unix time.
     pub expires_unix_s: u64,
@@ -102,6 +106,8 @@ impl Certificate {
             identity,
             fingerprint: fingerprint(der),
             other_fingerprints: crate::der::other_encodings(der).iter().map(|other| fingerprint(other)).collect(),
+            common_name: crate::der::common_name(parsed.subject()).map(str::to_owned),
+            is_common_name_trusted: false,
             not_before_unix_s,
             expires_unix_s: not_after.as_secs(),
         })
@@ -116,6 +122,12 @@ impl Certificate {
 
     pub(crate) fn validity(&self) -> Validity {
         Validity { from_unix_s: self.not_before_unix_s, until_unix_s: self.expires_unix_s }
+    }
+
+    /// Returns the user that the common name stands for. Only a result of [`crate::NodeTls::etcd_client_certificate`]
+    /// can have one.
+    pub fn user_by_common_name(&self) -> Option<&str> {
+        self.common_name.as_deref().filter(|_| self.is_common_name_trusted)
     }
 
     /// Returns the name in the certificate if its identity has the given kind and cluster.

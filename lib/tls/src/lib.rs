@@ -6,6 +6,8 @@ mod chain;
 mod client_configs;
 mod deprecated;
 mod der;
+mod etcd_port;
+mod files;
 mod identity;
 mod node;
 mod pem_file;
@@ -16,6 +18,8 @@ mod verify;
 pub use chain::Validity;
 #[allow(deprecated, reason = "they are part of release 0.2.0")]
 pub use deprecated::{Bundle, Unfit, failure, is_plain, shown_by};
+pub use etcd_port::EtcdExpiring;
+pub use files::{FileError, Files};
 pub use identity::{Certificate, Identity, Kind};
 pub use node::{Expiring, GRACE_S, NodeTls, PEER_PROTOCOL, address_hint};
 pub use pem_file::{FILE_BYTES_MAX, PemError, PemFile};

@@ -1,7 +1,7 @@
 //! A node's TLS configurations for clients and peers. SEC-7: all ports use only these configurations.
 
-use crate::chain::Authorities;
-use crate::client_configs::ClientConfigs;
+use crate::client_configs::PortConfigs;
+use crate::etcd_port::EtcdPort;
 use crate::pem_file::pem_error;
 use crate::verify::NodeVerifier;
 use crate::{Certificate, Kind, PemError, PemFile, Validity, provider};
@@ -45,15 +45,16 @@ pub struct NodeTls {
     pub dial: Arc<ClientConfig>,
     /// The node's own certificate.
     pub certificate: Certificate,
-    /// The earliest expiry in `expiring`, in Unix seconds.
+    /// The earliest expiry in `expiring` and [`NodeTls::etcd_expiring`], in Unix seconds.
     pub expires_unix_s: u64,
     /// The certificates that the node depends on, with their validity periods.
     pub expiring: Vec<(Expiring, Validity)>,
     /// The CAs that the node trusts.
     pub authorities: Vec<CertificateDer<'static>>,
-    verifier: Arc<NodeVerifier>,
-    own_configs: ClientConfigs,
-    public_configs: Option<ClientConfigs>,
+    pub(crate) verifier: Arc<NodeVerifier>,
+    configs: PortConfigs,
+    /// The configurations of the etcd port, if they differ from those of the other ports.
+    pub(crate) etcd: Option<EtcdPort>,
 }
 
 /// Returns the ALPN name with which a client says that it verifies an IP address, because SNI cannot carry one. A node
@@ -63,7 +64,7 @@ pub fn address_hint(name: &ServerName<'_>) -> Option<Vec<u8>> {
 }
 
 /// Returns the name or address that a client verifies. Proxies often send neither, although they verify the public name.
-fn requested_name<'a>(hello: &'a ClientHello<'_>) -> Option<ServerName<'a>> {
+pub(crate) fn requested_name<'a>(hello: &'a ClientHello<'_>) -> Option<ServerName<'a>> {
     let hinted = || hello.alpn()?.find_map(|name| str::from_utf8(name).ok()?.strip_prefix(ADDRESS_PREFIX));
     ServerName::try_from(hello.server_name().or_else(hinted)?).ok()
 }
@@ -77,7 +78,9 @@ fn own_certificate_error(error: Error) -> PemError {
     };
     pem_error(match reason {
         UnknownIssuer | BadSignature => {
-            "has a certificate that was not issued by any CA in the file: append the issuer's full CA chain".into()
+            "has a certificate that was not issued by any CA in the file: append the issuer's full CA chain, \
+             to tls.ca_file if that is set"
+                .into()
         }
         ExpiredContext { .. } => {
             "has a certificate or issuing CA that expired more than 30 days ago: issue a new certificate with \
@@ -124,8 +127,7 @@ impl NodeTls {
         verifier.verify_server(first, intermediates, now).map_err(own_certificate_error)?;
         verifier.verify_client_cert(first, intermediates, now).map_err(own_certificate_error)?;
 
-        let own_configs = ClientConfigs::new(own, &verifier)?;
-        let public_configs = public.map(|public| ClientConfigs::new(public, &verifier)).transpose()?;
+        let configs = PortConfigs::new(own, public, &verifier.clients)?;
         let mut peers = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(verifier.clone())
@@ -144,12 +146,10 @@ impl NodeTls {
         expiring
             .extend(first.filter(|first| *first != certificate.validity()).map(|first| (Expiring::Authority, first)));
         if let Some(public) = public {
-            let (key, certificate) = public.own()?;
-            let first = Authorities::new(&public.authorities).first_to_expire(&key.cert, KeyUsage::server_auth());
-            expiring.push((Expiring::Public, first.unwrap_or(certificate.validity())));
+            expiring.push((Expiring::Public, public.server_validity()?));
         }
         Ok(NodeTls {
-            clients: public_configs.as_ref().unwrap_or(&own_configs).all_groups.clone(),
+            clients: configs.general(),
             peers: Arc::new(peers),
             dial: Arc::new(dial),
             certificate: certificate.clone(),
@@ -157,18 +157,15 @@ impl NodeTls {
             expiring,
             authorities: own.authorities.clone(),
             verifier,
-            own_configs,
-            public_configs,
+            configs,
+            etcd: None,
         })
     }
 
     /// Returns the configuration for the client that sent `hello`. It presents the public certificate, unless only the
     /// node's own is valid for the name or the [`address_hint`] that the client sent.
     pub fn for_client(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
-        let public = self.public_configs.as_ref().filter(|public| {
-            requested_name(hello).is_none_or(|name| public.covers(&name) || !self.own_configs.covers(&name))
-        });
-        public.unwrap_or(&self.own_configs).select(hello)
+        self.configs.select(hello)
     }
 
     /// Parses a client's certificate after a successful handshake. SEC-17: its expiry is capped at that of the first CA

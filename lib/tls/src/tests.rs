@@ -245,3 +245,67 @@ fn handshake_errors_have_a_cause() {
         assert_eq!(diagnose(&error).0, cause, "{error}");
     }
 }
+
+fn files(all: &[(&str, &str)]) -> Files {
+    all.iter().map(|(setting, text)| ((*setting).to_owned(), text.as_bytes().to_vec())).collect()
+}
+
+/// Returns a client certificate with the given common names and URIs.
+fn client_certificate(issuer: &Authority, names: &[&str], uris: &[&str]) -> CertificateDer<'static> {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = rcgen::DistinguishedName::new();
+    params.distinguished_name.push(DnType::OrganizationName, "system:masters");
+    // A type can be pushed only once, so a second name uses the number of the same type.
+    for (kind, name) in [DnType::CommonName, DnType::CustomDnType(vec![2, 5, 4, 3])].into_iter().zip(names) {
+        params.distinguished_name.push(kind, *name);
+    }
+    params.subject_alt_names = uris.iter().map(|uri| SanType::URI((*uri).try_into().unwrap())).collect();
+    params.signed_by(&KeyPair::generate().unwrap(), issuer).unwrap().der().clone()
+}
+
+/// SEC-18
+#[test]
+fn sec_18_the_ca_of_etcd_clients_names_users_by_common_name_and_admits_no_node() {
+    let (ours, theirs, until) = (authority("ours"), authority("etcd-ca"), now() + DAY_S);
+    let files = files(&[("tls.file", &file(&ours, NODE1, until)), ("etcd.client_ca_file", &theirs.pem())]);
+    let node = NodeTls::from_files(&files, "prod", "node1", now()).unwrap();
+    assert_eq!(handshake(&node, &file(&ours, "mareedb:node:prod:node2", until)), Ok(()));
+    let forged = handshake(&node, &file(&theirs, "mareedb:node:prod:node2", until));
+    assert_eq!(forged, Err(CertificateError::UnknownIssuer.into()), "SEC-18");
+
+    let names = |issuer: &Authority, names: &[&str], uris: &[&str]| {
+        let read = node.etcd_client_certificate(&[client_certificate(issuer, names, uris)], now()).unwrap();
+        (read.user_by_common_name().map(str::to_owned), read.identity.map(|identity| identity.name))
+    };
+    assert_eq!(names(&theirs, &["system:kube"], &[]), (Some("system:kube".into()), None));
+    assert_eq!(names(&theirs, &["kube"], &["mareedb:user:prod:anna"]), (Some("kube".into()), None));
+    assert_eq!(names(&theirs, &[], &[NODE1]), (None, None));
+    assert_eq!(names(&theirs, &["kube", "anna"], &[]), (None, None));
+    assert_eq!(names(&ours, &["kube"], &["mareedb:user:prod:anna"]), (None, Some("anna".into())));
+    assert_eq!(names(&ours, &["kube"], &[]), (None, None));
+}
+
+#[test]
+fn an_error_in_separate_files_names_the_setting() {
+    let [key, own, ca] = parts(&authority("ca"), &[NODE1], &[ServerAuth, ClientAuth], now() + DAY_S);
+    let (other_key, other_ca) = (KeyPair::generate().unwrap().serialize_pem(), authority("other").pem());
+    // The CA in `tls.file` must not count as trusted.
+    let chain = format!("{own}{ca}");
+    let load = |change: &[(&str, &str)]| {
+        let mut all = files(&[("tls.file", &chain), ("tls.key_file", &key), ("tls.ca_file", &ca)]);
+        all.extend(files(change));
+        NodeTls::from_files(&all, "prod", "node1", now()).map(drop)
+    };
+    assert_eq!(load(&[]), Ok(()));
+    for (changed, text, blamed, cause) in [
+        ("tls.key_file", &other_key, "tls.file", "matches the key in tls.key_file"),
+        ("tls.key_file", &own, "tls.key_file", "has no private key"),
+        ("tls.ca_file", &other_ca, "tls.file", "not issued by any CA"),
+        ("tls.ca_file", &String::new(), "tls.ca_file", "not a PEM"),
+        ("etcd.cert_file", &own, "etcd.cert_file", "set etcd.key_file"),
+        ("etcd.client_ca_file", &format!("{key}{own}"), "etcd.client_ca_file", "has no CA"),
+    ] {
+        let error = load(&[(changed, text)]).unwrap_err();
+        assert!(error.setting == blamed && error.reason.to_string().contains(cause), "{cause}: {error:?}");
+    }
+}

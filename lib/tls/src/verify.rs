@@ -24,13 +24,19 @@ pub(crate) struct NodeVerifier {
     cluster: String,
 }
 
+/// Returns a verifier that accepts clients with a certificate from one of `authorities`, and clients without any.
+pub(crate) fn client_verifier(
+    authorities: &[CertificateDer<'static>],
+) -> Result<Arc<dyn ClientCertVerifier>, PemError> {
+    let builder = WebPkiClientVerifier::builder_with_provider(crate::roots(authorities)?, provider());
+    builder.allow_unauthenticated().build().map_err(|_| PemError::NoAuthority)
+}
+
 impl NodeVerifier {
     pub(crate) fn new(authorities: &[CertificateDer<'static>], cluster: &str) -> Result<NodeVerifier, PemError> {
-        let roots = crate::roots(authorities)?;
-        let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
         Ok(NodeVerifier {
-            clients: clients.allow_unauthenticated().build().map_err(|_| PemError::NoAuthority)?,
-            roots,
+            clients: client_verifier(authorities)?,
+            roots: crate::roots(authorities)?,
             authorities: Authorities::new(authorities),
             algorithms: provider().signature_verification_algorithms,
             cluster: cluster.into(),

@@ -99,7 +99,8 @@ impl Survivor {
 
 /// Returns the TLS configuration for querying other members, or `None` if this node has no usable certificates.
 fn tls_client(config: &Config) -> Option<Arc<mareedb_tls::rustls::ClientConfig>> {
-    let file = std::fs::read(&config.tls.file).ok().filter(|_| config.tls.mode != TlsMode::Off)?;
+    let path = config.tls.ca_file.as_ref().unwrap_or(&config.tls.file);
+    let file = std::fs::read(path).ok().filter(|_| config.tls.mode != TlsMode::Off)?;
     let mut client = mareedb_tls::client(&PemFile::parse(&file).ok()?.authorities, None).ok()?;
     client.alpn_protocols = vec![b"http/1.1".to_vec()];
     Some(Arc::new(client))

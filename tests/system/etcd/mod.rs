@@ -1,6 +1,7 @@
 //! Tests the etcd API. The client in this module works with both a node and a real etcd.
 
 mod backup;
+mod certificates;
 mod clients;
 mod cluster;
 mod differential;

@@ -2,6 +2,7 @@
 
 pub mod api_spec;
 pub mod peer;
+pub mod pki;
 pub mod real_etcd;
 pub mod releases;
 

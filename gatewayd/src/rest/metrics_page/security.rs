@@ -2,6 +2,7 @@
 
 use super::text::Text;
 use crate::router::Router;
+use crate::service::security::needed_certificates;
 use crate::tls::PlaintextKind;
 use mareedb_api::ErrorCode;
 use mareedb_ipc::world::wall_ms;
@@ -16,9 +17,9 @@ pub(super) fn security(out: &mut Text, router: &Router) {
     }
     let name = "mareedb_certificate_lifetime_seconds";
     out.family(name, "gauge", "Total validity period of the certificate that expires first. Absent without TLS.");
-    let first = tls.node().and_then(|node| node.expiring.iter().map(|(_, it)| *it).min_by_key(|it| it.until_unix_s));
+    let first = tls.node().and_then(|node| needed_certificates(&node).min_by_key(|it| it.expires_unix_ms));
     if let Some(first) = first {
-        out.sample(name, &[], first.until_unix_s.saturating_sub(first.from_unix_s) as f64);
+        out.sample(name, &[], (first.expires_unix_ms.saturating_sub(first.begins_unix_ms) / 1_000) as f64);
     }
     let plain = [("client", PlaintextKind::Client), ("peer", PlaintextKind::Peer)]
         .map(|(name, kind)| (name, tls.plain.count(kind)));

@@ -200,6 +200,11 @@ impl Caller {
         }
     }
 
+    /// Whether the request has a credential other than a password, which a browser may have added by itself.
+    pub(crate) fn has_token(&self) -> bool {
+        self.credential.as_deref().is_some_and(|it| !matches!(it.0, Secret::Password(_)))
+    }
+
     /// Returns the unverified user name that was sent with a password or in a login token.
     pub(crate) fn claimed_user(&self) -> Option<&str> {
         match &self.credential.as_ref()?.0 {

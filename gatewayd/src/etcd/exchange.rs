@@ -40,6 +40,8 @@ pub(super) struct Exchange<'a> {
     pub(super) auth: RequestAuth,
     pub(super) deadlines: Deadlines,
     pub(super) needs_leader: bool,
+    /// Whether the call comes from a page that `server.origins` does not list.
+    pub(super) is_cross_site: bool,
 }
 
 impl<'a> Exchange<'a> {
@@ -51,7 +53,7 @@ impl<'a> Exchange<'a> {
         options: CallOptions,
     ) -> Exchange<'a> {
         let deadlines = Deadlines::new(Instant::now(), options.timeout_ms, api.router.config.limits.timeout_ms_max);
-        Exchange { api, call, format, auth, deadlines, needs_leader: options.needs_leader }
+        Exchange { api, call, format, auth, deadlines, needs_leader: options.needs_leader, is_cross_site: false }
     }
 
     pub(super) fn decoder(&self, request: &mut Request) -> Decoder {
@@ -64,6 +66,9 @@ impl<'a> Exchange<'a> {
     pub(super) async fn check(&self) -> Result<(), EtcdError> {
         if self.needs_leader && !self.api.service.finds_leader().await {
             return Err(EtcdError::NoLeader);
+        }
+        if self.is_cross_site {
+            Box::pin(self.check_cross_site()).await?;
         }
         if self.call.operation.rule == Rule::Open {
             return Ok(());

@@ -5,6 +5,7 @@
 //! clients do not know, and be compiled once for every call.
 
 mod calls;
+mod cross_site;
 pub mod decoder;
 mod exchange;
 mod format;
@@ -37,6 +38,7 @@ use exchange::Exchange;
 use http::{HeaderValue, Method, StatusCode, header};
 use mareedb_api::{ApiError, ErrorCode};
 use probes::Probe;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use tonic::{Code, Status};
 
@@ -70,6 +72,16 @@ impl Target {
             // The response only explains what to use instead.
             Target::Unknown(_) => operation::DOCUMENTATION,
         }
+    }
+
+    /// Returns whether a path belongs to the JSON gateway, even if it names no call.
+    pub(crate) fn is_in_json_gateway(path: &str) -> bool {
+        calls::json_route(path).is_some()
+    }
+
+    /// Returns whether this is a call whose request body is a stream of messages.
+    pub(crate) fn is_stream(self) -> bool {
+        matches!(self, Target::Call(_, Call { handler: Handler::Stream(_), .. }))
     }
 
     fn format(self) -> Format {
@@ -111,14 +123,10 @@ impl EtcdApi {
             return Box::pin(self.probe(probe, request)).await;
         }
         let format = target.format();
-        // A page can also send gRPC's content type after DNS rebinding, but the browser then adds `Origin`.
-        if format == Format::Json || request.headers().contains_key(header::ORIGIN) {
-            match rest::screen_origin(&self.router, &request) {
-                Ok(None) => {}
-                Ok(Some(preflight)) => return preflight.map(ResponseBody::small),
-                Err(error) => return format.error_response(error.into()),
-            }
-        }
+        let unlisted_origin = match self.screen_origin(target, &request, &auth.caller) {
+            ControlFlow::Continue(origin) => origin,
+            ControlFlow::Break(response) => return response,
+        };
         let Target::Call(_, call) = target else {
             let rest_port = self.router.config.server.rest_port;
             return format.error_response(unsupported::explain(format, request.uri().path(), rest_port));
@@ -126,13 +134,19 @@ impl EtcdApi {
         if request.method() != Method::POST {
             return method_not_allowed(format, "POST");
         }
-        let exchange = Exchange::new(self, call, format, auth, CallOptions::of(request.headers()));
+        let mut exchange = Exchange::new(self, call, format, auth, CallOptions::of(request.headers()));
+        exchange.is_cross_site = unlisted_origin.is_some();
         let response = match call.handler {
             Handler::Unary(handler) => exchange.unary(handler, request).await.map(|body| exchange.response(body)),
             Handler::Waiting(handler) => Box::pin(exchange.waiting(handler, request, admitted)).await,
             Handler::Stream(handler) => Box::pin(exchange.stream(handler, request, admitted)).await,
         };
-        response.unwrap_or_else(|error| format.error_response(error.for_caller(&exchange.auth.caller)))
+        let mut response =
+            response.unwrap_or_else(|error| format.error_response(error.for_caller(&exchange.auth.caller)));
+        if let Some(origin) = unlisted_origin {
+            rest::add_cors_headers(response.headers_mut(), origin);
+        }
+        response
     }
 
     /// Serves an admitted call whose whole body the fast path has received.

@@ -54,7 +54,7 @@ pub(crate) fn add_cors_headers(headers: &mut HeaderMap, origin: HeaderValue) {
 }
 
 /// Builds the response to a CORS preflight request.
-fn preflight_response(wanted_headers: Option<HeaderValue>) -> Response {
+pub(crate) fn preflight_response(wanted_headers: Option<HeaderValue>) -> Response {
     let mut response = StatusCode::NO_CONTENT.into_response();
     let headers = response.headers_mut();
     let methods = HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE");

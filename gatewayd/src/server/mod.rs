@@ -12,6 +12,7 @@ mod peer;
 mod serving;
 #[cfg(test)]
 mod tests;
+pub mod websocket;
 
 pub use context::{ServerContext, watch_blocked};
 

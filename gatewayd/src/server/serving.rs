@@ -3,6 +3,7 @@
 use super::client_stream::ClientStream;
 use super::fast_path::relay::Grants;
 use super::middleware::Gate;
+use super::websocket::Upgrading;
 use super::{IDLE_LIMIT, NOT_READING, Port, ServeResult, ServerContext, http2};
 use crate::limits::STREAMS_MAX;
 use crate::limits::responses::Watchdog;
@@ -11,6 +12,7 @@ use futures::FutureExt;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -98,8 +100,8 @@ pub(super) async fn serve_http(
     }
 }
 
-/// Serves HTTP/1 or native gRPC until the connection ends. After `closing` is notified, the client may start no more
-/// requests.
+/// Serves HTTP/1, a WebSocket or native gRPC until the connection ends. After `closing` is notified, the client
+/// may start no more requests.
 async fn serve_with_hyper(
     stream: ClientStream<Socket>,
     gate: Gate,
@@ -118,13 +120,17 @@ async fn serve_with_hyper(
     if gate.port() == Port::Etcd {
         builder.http1().max_buf_size(ETCD_BUFFER_BYTES);
     }
-    let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), gate));
+    let service = Arc::new(Upgrading::new(gate));
+    let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service.clone()));
     tokio::select! {
         biased;
-        () = closing.notified() => connection.as_mut().graceful_shutdown(),
-        served = connection.as_mut() => return served,
+        () = closing.notified() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await?;
+        }
+        served = connection.as_mut() => served?,
     }
-    connection.await
+    service.serve_websocket().await
 }
 
 /// Wraps a future that waits for rare events, so that it is not polled for every request of its task.

@@ -25,6 +25,7 @@ pub mod security;
 pub mod snapshot;
 pub mod trust;
 pub mod unary;
+pub mod websocket;
 pub mod wire;
 
 use serde::{Serialize, de::DeserializeOwned};
@@ -48,7 +49,7 @@ macro_rules! targets {
 }
 targets! {
     backup bft command config connection etcd etcd_file grpc import licence log_segments log_unit peer_frame
-    peer_stream records rest ring security snapshot trust unary wire
+    peer_stream records rest ring security snapshot trust unary websocket wire
 }
 
 /// Initialises a target. If `MAREE_SEEDS=DIR` is set, writes the target's seeds to that directory and exits.

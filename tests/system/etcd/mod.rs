@@ -13,6 +13,7 @@ mod protocol;
 mod snapshots;
 mod users;
 mod watch;
+mod websocket;
 
 use crate::support::{TIMEOUT, TestCluster, await_healthy, test_cluster};
 use bytes::Bytes;

@@ -36,7 +36,7 @@ pub(super) async fn post(addr: SocketAddr, path: &str, body: &str) -> (u16, Valu
 }
 
 /// Removes the header fields that differ between clusters.
-fn without_identity(mut document: Value) -> Value {
+pub(super) fn without_identity(mut document: Value) -> Value {
     for path in ["/header", "/result/header"] {
         if let Some(Value::Object(header)) = document.pointer_mut(path) {
             header.retain(|name, _| name == "revision");

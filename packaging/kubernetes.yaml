@@ -1,20 +1,52 @@
-# Runs three Maree-DB nodes on three machines of a Kubernetes cluster. See docs/containers.md.
-# Set the machines' addresses (peers), the image and a storage class for local volumes (storageClassName).
+# Runs three Maree-DB nodes in a Kubernetes cluster. See docs/containers.md.
+# Set the image. If you change the namespace, or your cluster's domain is not cluster.local, change the peers too.
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: mareedb
+  labels:
+    pod-security.kubernetes.io/enforce: restricted
+---
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: mareedb
+  namespace: mareedb
 data:
+  # Keep the full names. A pod finds its own in /etc/hosts, and so does not depend on DNS to recognise itself.
   maree-db.toml: |
     [cluster]
     enabled = true
-    peers = ["192.168.1.10:7001", "192.168.1.11:7001", "192.168.1.12:7001"]
+    peers = [
+        "mareedb-0.mareedb-peers.mareedb.svc.cluster.local:7001",
+        "mareedb-1.mareedb-peers.mareedb.svc.cluster.local:7001",
+        "mareedb-2.mareedb-peers.mareedb.svc.cluster.local:7001",
+    ]
+
+    [etcd]
+    enabled = true
+---
+# Gives each pod its name. The names must resolve before the pods are ready, because readiness needs a quorum.
+apiVersion: v1
+kind: Service
+metadata:
+  name: mareedb-peers
+  namespace: mareedb
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    app: mareedb
+  ports:
+    - name: grpc
+      port: 7001
 ---
 # The client endpoint. It routes only to nodes that are ready.
 apiVersion: v1
 kind: Service
 metadata:
   name: mareedb
+  namespace: mareedb
 spec:
   selector:
     app: mareedb
@@ -23,11 +55,14 @@ spec:
       port: 8080
     - name: grpc
       port: 7001
+    - name: etcd
+      port: 2379
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: mareedb
+  namespace: mareedb
 spec:
   maxUnavailable: 1
   selector:
@@ -38,11 +73,14 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: mareedb
+  namespace: mareedb
 spec:
-  serviceName: mareedb
+  serviceName: mareedb-peers
   replicas: 3
   # Start the pods in parallel, because the cluster forms only when all nodes are running.
   podManagementPolicy: Parallel
+  # A pod is ready once the leader reaches it. The third pod may have its old address in a DNS cache for this long.
+  minReadySeconds: 30
   selector:
     matchLabels:
       app: mareedb
@@ -51,9 +89,7 @@ spec:
       labels:
         app: mareedb
     spec:
-      # Use the host's address, because a pod's address changes when the pod is recreated.
-      hostNetwork: true
-      dnsPolicy: ClusterFirstWithHostNet
+      automountServiceAccountToken: false
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -79,6 +115,8 @@ spec:
               containerPort: 8080
             - name: grpc
               containerPort: 7001
+            - name: etcd
+              containerPort: 2379
           startupProbe:
             httpGet:
               path: /healthz
@@ -123,7 +161,6 @@ spec:
         name: data
       spec:
         accessModes: ["ReadWriteOnce"]
-        storageClassName: local
         resources:
           requests:
             storage: 20Gi

@@ -2,6 +2,7 @@
 
 mod command;
 mod container;
+mod kubernetes;
 mod packaging;
 mod process;
 mod proxies;

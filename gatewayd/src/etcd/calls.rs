@@ -134,7 +134,7 @@ fn whole(message: impl Message + 'static) -> (Reply, Part) {
 
 fn watch(service: Arc<EtcdService>, caller: Caller, messages: Messages<Bytes>) -> Messages<(Reply, Part)> {
     let requests = messages.map(|message| decode_copy(message?)).boxed();
-    service.watch(caller, requests).map_ok(|(response, part)| (reply(response), part)).boxed()
+    service.watch_replies(caller, requests).map_ok(|(reply, part)| (Box::new(reply) as Reply, part)).boxed()
 }
 
 fn keep_alive(service: Arc<EtcdService>, caller: Caller, messages: Messages<Bytes>) -> Messages<(Reply, Part)> {

@@ -2,7 +2,7 @@
 
 use super::{Response, json};
 use crate::grpc;
-use crate::limits::responses::ResponseBody;
+use crate::limits::responses::{ResponseBody, WatchCapacity};
 use crate::service::etcd::EtcdError;
 use axum::body::Body;
 use bytes::Bytes;
@@ -29,12 +29,33 @@ pub enum Format {
 pub(super) type Reply = Box<dyn Encode>;
 
 /// Encodes a message whose type has been erased, which [`Message`] cannot do.
-pub(super) trait Encode: Message {
+pub(super) trait Encode: Send + Sync {
+    /// Returns the size of the message in protobuf encoding.
+    fn encoded_len(&self) -> usize;
+
     /// Appends the message with its gRPC prefix.
     fn append_to(&self, out: &mut Vec<u8>);
+
+    /// Appends the JSON form of the message, which is a response of `method`.
+    fn append_json(self: Box<Self>, method: &str, out: &mut Vec<u8>) {
+        let mut framed = Vec::new();
+        self.append_to(&mut framed);
+        // The message may be very large, so it is freed before its third copy is made.
+        drop(self);
+        json::print_response(method, &framed[grpc::PREFIX_BYTES..], out);
+    }
+
+    /// Takes the memory that has been reserved for encoding the message. The frame that holds it must take that over.
+    fn take_capacity(&mut self) -> Option<WatchCapacity> {
+        None
+    }
 }
 
 impl<M: Message> Encode for M {
+    fn encoded_len(&self) -> usize {
+        Message::encoded_len(self)
+    }
+
     fn append_to(&self, out: &mut Vec<u8>) {
         grpc::append_message(self, out);
     }
@@ -43,14 +64,10 @@ impl<M: Message> Encode for M {
 impl Format {
     /// Appends a response message of `method` to `out`.
     pub(super) fn encode(self, method: &str, reply: Reply, out: &mut Vec<u8>) {
-        if self == Format::Grpc {
-            return reply.append_to(out);
+        match self {
+            Format::Grpc => reply.append_to(out),
+            Format::Json => reply.append_json(method, out),
         }
-        let mut framed = Vec::new();
-        reply.append_to(&mut framed);
-        // The message may be very large, so it is freed before its third copy is made.
-        drop(reply);
-        json::print_response(method, &framed[grpc::PREFIX_BYTES..], out);
     }
 
     /// Appends one message of a response stream to `out`.

@@ -8,7 +8,7 @@ use super::{Exchange, Format, Response};
 use crate::auth::Caller;
 use crate::grpc::PREFIX_BYTES;
 use crate::limits::byte_budget::{BufferCapacity, ByteBudget, OVERHEAD_BYTES, timed_out};
-use crate::limits::responses::ResponseBody;
+use crate::limits::responses::{ResponseBody, WatchCapacity};
 use crate::limits::shutdown::Phase;
 use crate::pipeline::Admitted;
 use crate::service::etcd::{EtcdError, Part};
@@ -97,6 +97,7 @@ impl Exchange<'_> {
             method: self.call.method,
             caller: self.auth.caller.clone(),
             encoded: Vec::new(),
+            capacity: None,
             state: State::Open { replies, interruption },
         };
         let mut status = StatusCode::OK;
@@ -200,6 +201,8 @@ struct Replies {
     caller: Caller,
     /// The messages of the next frame.
     encoded: Vec<u8>,
+    /// The memory that has been reserved for them.
+    capacity: Option<WatchCapacity>,
     state: State,
 }
 
@@ -216,7 +219,10 @@ impl Replies {
                 Poll::Pending => ready!(replies.poll_next_unpin(context)),
             };
             match next {
-                Some(Ok((reply, part))) => {
+                Some(Ok((mut reply, part))) => {
+                    if let Some(capacity) = reply.take_capacity() {
+                        self.capacity = Some(capacity.join(self.capacity.take()));
+                    }
                     let start = self.encoded.len();
                     self.format.encode_in_stream(self.method, reply, &mut self.encoded);
                     splice(self.format, part, &mut self.encoded, start);
@@ -259,6 +265,12 @@ impl hyper::body::Body for Replies {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let progress = self.poll_encode(context);
         if !self.encoded.is_empty() {
+            // The watch budget is charged only for the length and a fixed overhead.
+            let bytes = self.encoded.len() + OVERHEAD_BYTES / 2;
+            self.encoded.shrink_to(bytes);
+            if let Some(capacity) = self.capacity.take() {
+                capacity.pass_to_next_frame();
+            }
             return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.encoded).into()))));
         }
         progress.map(|()| match std::mem::replace(&mut self.state, State::Ended) {

@@ -16,6 +16,7 @@ mod probes;
 mod streamed;
 mod unary;
 mod unsupported;
+mod watch_reply;
 
 pub use calls::UnaryCall;
 pub use exchange::CallOptions;

@@ -48,14 +48,14 @@ impl Exchange<'_> {
             loop {
                 let room = self.wait_for_room(kind, expected_bytes, deadline).await?.filter(|_| expected_bytes > 0);
                 let Listed { message: reply, lists } = self.execute(handler, message.clone()).await?;
-                drop(room);
                 if let Some(lists) = lists {
+                    drop(room);
                     // Boxed, because it would make the future of every call larger.
                     return Box::pin(self.encode_in_parts(reply, lists, capacity)).await.map(UnaryBody::Streamed);
                 }
                 // A read is repeated when its response fits, so that it holds no memory while it waits.
                 expected_bytes = if kind == ResponseKind::Read { 2 * reply.encoded_len() } else { 0 };
-                match self.encode(reply).await {
+                match self.encode_within(reply, room).await {
                     Err(_) if kind == ResponseKind::Read && Instant::now() < deadline => {}
                     response => return response,
                 }
@@ -141,6 +141,11 @@ impl Exchange<'_> {
 
     /// Encodes a message as a whole.
     pub(super) async fn encode(&self, reply: Reply) -> Result<UnaryBody, EtcdError> {
+        self.encode_within(reply, None).await
+    }
+
+    /// Encodes a message in the capacity for which it has waited, if that suffices.
+    async fn encode_within(&self, reply: Reply, room: Option<ResponseCapacity>) -> Result<UnaryBody, EtcdError> {
         let kind = self.call.operation.response;
         let (format, method, bytes) = (self.format, self.call.method, reply.encoded_len());
         let encode = move || {
@@ -148,14 +153,16 @@ impl Exchange<'_> {
             format.encode(method, reply, &mut encoded);
             encoded
         };
-        let encoded = if format == Format::Grpc || bytes <= SMALL_BYTES {
-            encode()
+        let room = room.filter(|room| room.covers(2 * bytes));
+        let (encoded, room) = if format == Format::Grpc || bytes <= SMALL_BYTES {
+            (encode(), room)
         } else {
             // The other thread holds the capacity, because it continues if the client cancels the call.
-            let capacity = self.reserve(kind, 2 * bytes)?;
-            convert(bytes, move || (encode(), capacity)).await.0
+            let room = room.map_or_else(|| self.reserve(kind, 2 * bytes), Ok)?;
+            convert(bytes, move || (encode(), Some(room))).await
         };
-        let capacity = self.reserve(kind, encoded.len())?;
+        let capacity =
+            room.map_or_else(|| self.reserve(kind, encoded.len()), |room| Ok(room.resized(encoded.len())))?;
         Ok(UnaryBody::Whole(encoded, capacity))
     }
 

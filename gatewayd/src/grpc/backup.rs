@@ -1,6 +1,6 @@
 //! The gRPC backup service.
 
-use super::{GrpcResult, Handlers, with_timeout};
+use super::{GrpcResult, Handlers, charged, with_timeout};
 use crate::pipeline::operation;
 use mareedb_api::v1;
 use mareedb_api::v1::backups_server::Backups;
@@ -15,7 +15,15 @@ impl Backups for Handlers {
 
     async fn read(&self, request: Request<v1::ReadBackupRequest>) -> GrpcResult<v1::BackupPage> {
         let request = with_timeout(&self.router, request, |request| &mut request.timeout_ms);
-        self.measure(&operation::READ_BACKUP, self.services.backups.read_backup(request)).await
+        let read =
+            |timeout_ms| self.services.backups.read_backup(v1::ReadBackupRequest { timeout_ms, ..request.clone() });
+        let page = Box::pin(async {
+            let mut turn = self.router.turn(request.timeout_ms)?;
+            // The pages of a backup are full, so their memory is reserved before the first attempt.
+            turn.wait(self.router.budgets.largest_page).await?;
+            turn.read(read).await
+        });
+        self.measure(&operation::READ_BACKUP, page).await.map(charged)
     }
 
     async fn restore(&self, request: Request<v1::RestoreRequest>) -> GrpcResult<v1::RestoreResponse> {

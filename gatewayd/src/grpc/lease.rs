@@ -25,11 +25,15 @@ impl Leases for Handlers {
 
     async fn look(&self, request: Request<v1::LeaseRequest>) -> GrpcResult<v1::Lease> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure(&operation::READ_LEASES, self.services.leases.get_lease(&caller, request)).await
+        let read =
+            |timeout_ms| self.services.leases.get_lease(&caller, v1::LeaseRequest { timeout_ms, ..request.clone() });
+        self.read_in_turn(&operation::READ_LEASES, request.timeout_ms, read).await
     }
 
     async fn list(&self, request: Request<v1::ListLeasesRequest>) -> GrpcResult<v1::ListLeasesResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure(&operation::READ_LEASES, self.services.leases.list_leases(&caller, request)).await
+        let read =
+            |timeout_ms| self.services.leases.list_leases(&caller, v1::ListLeasesRequest { timeout_ms, ..request });
+        self.read_in_turn(&operation::READ_LEASES, request.timeout_ms, read).await
     }
 }

@@ -15,6 +15,8 @@ impl Locks for Handlers {
 
     async fn holders(&self, request: Request<v1::HoldersRequest>) -> GrpcResult<v1::HoldersResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure(&operation::HOLDERS, self.services.locks.holders(&caller, request)).await
+        let read =
+            |timeout_ms| self.services.locks.holders(&caller, v1::HoldersRequest { timeout_ms, ..request.clone() });
+        self.read_in_turn(&operation::HOLDERS, request.timeout_ms, read).await
     }
 }

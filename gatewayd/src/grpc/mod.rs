@@ -8,6 +8,7 @@ mod health;
 mod lease;
 mod lock;
 mod partitions;
+mod range;
 mod reflection;
 mod trust;
 mod watch;
@@ -16,16 +17,18 @@ use crate::auth::Caller;
 use crate::console::Console;
 use crate::daemons::StatusPages;
 use crate::limits::decoding::{self, LimitedCodec};
-use crate::limits::responses;
+use crate::limits::responses::Charged;
 use crate::pipeline::deadline::{client_timeout_ms, fill_timeout};
 use crate::pipeline::{Operation, operation};
 use crate::router::Router;
 use crate::service::Services;
-use crate::service::kv::KvService;
 use crate::status;
-use futures::stream::{self, BoxStream};
-use futures::{StreamExt, TryFutureExt};
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt, TryFutureExt};
 use http::HeaderMap;
+use http_body_util::StreamBody;
+use hyper::body::Frame;
 use mareedb_api::v1::auth_server::AuthServer;
 use mareedb_api::v1::backups_server::BackupsServer;
 use mareedb_api::v1::cluster_server::ClusterServer;
@@ -37,10 +40,12 @@ use mareedb_api::v1::partitioning_server::PartitioningServer;
 use mareedb_api::v1::trust_server::TrustServer;
 use mareedb_api::v1::vitals_server::{Vitals, VitalsServer};
 use mareedb_api::{ApiError, ErrorCode, v1};
+use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
+use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::service::{Routes, RoutesBuilder};
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 /// The size of the gRPC message prefix, which holds the compression flag and the length.
 pub(crate) const PREFIX_BYTES: usize = 5;
@@ -83,13 +88,15 @@ pub(crate) fn routes(
         .add_service(TrustServer::new(handlers.clone()))
         .add_service(VitalsServer::new(handlers.clone()))
         .add_service(health::service(router.clone()));
-    let for_txn = handlers.clone();
+    let (for_txn, for_range) = (handlers.clone(), handlers.clone());
+    let range = axum::routing::any(move |request| range::serve(for_range, request));
     let txn = axum::routing::any(move |request| txn(for_txn, request));
     let watch = axum::routing::any(move |request| watch::serve(handlers, request));
     builder
         .routes()
         .into_axum_router()
         .merge(reflection::routes())
+        .route(range::PATH, range)
         .route(watch::PATH, watch)
         .route("/mareedb.v1.Kv/Txn", txn)
         .into()
@@ -114,6 +121,38 @@ pub(crate) fn trailers(status: Status) -> HeaderMap {
     let mut trailers = status.into_http::<()>().into_parts().0.headers;
     trailers.remove(http::header::CONTENT_TYPE);
     trailers
+}
+
+/// Reads the caller and the only message of a request that tonic does not decode.
+async fn read_request<M: prost::Message + Default + 'static>(
+    router: &Router,
+    request: axum::extract::Request,
+) -> Result<(Caller, M), Status> {
+    let decoder = LimitedCodec::<(), M>::new(decoding::REQUEST_LIMIT);
+    let caller: Caller = request.extensions().get().cloned().expect("the middleware sets the caller");
+    let mut messages = Streaming::new_request(decoder, request.into_body(), None, Some(router.body_bytes_max()));
+    let message = messages.message().await?.ok_or_else(|| ApiError::bad_request("the request has no message"))?;
+    // Read the body to its end, because dropping it early resets the stream.
+    messages.trailers().await?;
+    Ok((caller, message))
+}
+
+/// Returns a response with these frames, the last of which must be the trailers. tonic's encoder would retain a buffer
+/// as large as the stream's largest message, which no budget counts.
+fn stream_response(frames: impl Stream<Item = Frame<Bytes>> + Send + 'static) -> axum::response::Response {
+    let mut response = http::Response::new(axum::body::Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>))));
+    response.headers_mut().insert(http::header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    response
+}
+
+/// Passes the capacity of a response on to its body.
+fn charged<T>(response: Response<Charged<T>>) -> Response<T> {
+    let Charged(message, capacity) = response.into_inner();
+    let mut response = Response::new(message);
+    if let Some(capacity) = capacity {
+        capacity.pass_to_body(response.extensions_mut());
+    }
+    response
 }
 
 /// Serves `Kv.Txn` with a codec that counts the operations before decoding them.
@@ -151,72 +190,17 @@ impl Handlers {
         let response = self.router.metrics.measure(operation.label(), response, code);
         response.map_ok(Response::new).map_err(Status::from)
     }
-}
 
-/// The part of a range that is still to be sent.
-#[derive(Debug)]
-struct RemainingRange {
-    request: v1::RangeRequest,
-    /// The maximum number of items still to be sent.
-    left: u64,
-    /// The approximate size of the previous page, or `None` before the first page.
-    last_page_bytes: Option<usize>,
-}
-
-impl RemainingRange {
-    /// Starts with the entire requested range.
-    fn of(request: v1::RangeRequest) -> RemainingRange {
-        let left = match request.limit {
-            0 => u64::MAX,
-            limit => limit,
-        };
-        RemainingRange { request, left, last_page_bytes: None }
+    /// Serves a read once its response fits. `read` gets the remaining time in milliseconds.
+    async fn read_in_turn<T: prost::Message, F: Future<Output = Result<T, ApiError>>>(
+        &self,
+        operation: &'static Operation,
+        timeout_ms: u64,
+        read: impl Fn(u64) -> F,
+    ) -> GrpcResult<T> {
+        let response = Box::pin(async move { self.router.turn(timeout_ms)?.read(read).await });
+        self.measure(operation, response).await.map(charged)
     }
-
-    /// Reads one page and returns it with the remaining range.
-    async fn next_page(
-        self,
-        kv: &KvService,
-        caller: &Caller,
-    ) -> Result<(v1::RangeResponse, Option<RemainingRange>), ApiError> {
-        let RemainingRange { mut request, left, last_page_bytes } = self;
-        let deadline = kv.router.deadline(request.timeout_ms)?;
-        let (limit, mut expected_bytes) = (kv.router.page_items(left), last_page_bytes);
-        let (page, bytes) = loop {
-            // Once a stream has started, it waits for capacity instead of failing. It holds no page meanwhile, so one
-            // that turns out to be too large is read again.
-            let capacity = match expected_bytes {
-                None => None,
-                Some(bytes) => {
-                    let capacity = responses::wait_for_capacity(&kv.router.response_bytes, bytes, deadline).await;
-                    Some(capacity.ok_or_else(responses::no_capacity)?)
-                }
-            };
-            let page = kv.page_with_deadline(caller, &request, limit, deadline).await?;
-            let bytes = encoded_bytes(&page.items);
-            let Some(capacity) = capacity else { break (page, bytes) };
-            if let Some(capacity) = capacity.grown_to(bytes) {
-                capacity.pass_to_next_frame();
-                break (page, bytes);
-            }
-            expected_bytes = Some(bytes);
-        };
-        let mixed_revisions = page.is_mixed();
-        let left = left.saturating_sub(page.items.len() as u64);
-        let remaining = page.next.filter(|_| left > 0).map(|next| {
-            crate::service::kv::continue_at(&mut request, page.next_revision, next);
-            RemainingRange { request, left, last_page_bytes: Some(bytes) }
-        });
-        let response =
-            v1::RangeResponse { items: page.items, revision: page.revision, age_ms: page.age_ms, mixed_revisions };
-        Ok((response, remaining))
-    }
-}
-
-/// Returns the encoded size of a page's items.
-fn encoded_bytes(items: &[v1::Item]) -> usize {
-    const ITEMS_FIELD: u32 = 1;
-    prost::encoding::message::encoded_len_repeated(ITEMS_FIELD, items)
 }
 
 /// Converts an error that tonic raised before calling a handler into an API error. This covers oversized or malformed
@@ -249,7 +233,7 @@ impl Kv for Handlers {
 
     async fn get(&self, request: Request<v1::GetRequest>) -> GrpcResult<v1::GetResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure(&operation::GET, self.services.kv.get(&caller, request)).await
+        self.measure(&operation::GET, self.services.kv.get_in_turn(&caller, request)).await.map(charged)
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> GrpcResult<v1::DeleteResponse> {
@@ -259,31 +243,14 @@ impl Kv for Handlers {
 
     type RangeStream = BoxStream<'static, Result<v1::RangeResponse, Status>>;
 
-    /// Streams a range. Each page is read only when the client's window has space, so a stalled client holds neither a
-    /// page nor a slot.
-    async fn range(&self, request: Request<v1::RangeRequest>) -> GrpcResult<Self::RangeStream> {
-        let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        let all = RemainingRange::of(request);
-        let handlers = self.clone();
-        let pages = stream::unfold(Some(all), move |remaining: Option<RemainingRange>| {
-            let (handlers, caller) = (handlers.clone(), caller.clone());
-            async move {
-                let page = remaining?.next_page(&handlers.services.kv, &caller);
-                Some(match handlers.measure(&operation::RANGE, page).await {
-                    Ok(page) => {
-                        let (page, remaining) = page.into_inner();
-                        (Ok(page), remaining)
-                    }
-                    Err(status) => (Err(status), None),
-                })
-            }
-        });
-        Ok(Response::new(pages.boxed()))
+    /// This method is never reached, because `range::serve` handles the route.
+    async fn range(&self, _: Request<v1::RangeRequest>) -> GrpcResult<Self::RangeStream> {
+        Err(Status::internal("Range is served by a separate route"))
     }
 
     async fn txn(&self, request: Request<v1::TxnRequest>) -> GrpcResult<v1::TxnResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure(&operation::TXN, self.services.kv.txn(&caller, request)).await
+        self.measure(&operation::TXN, self.services.kv.txn_in_turn(&caller, request)).await.map(charged)
     }
 
     type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
@@ -306,7 +273,9 @@ impl Kv for Handlers {
 
     async fn versions(&self, request: Request<v1::VersionsRequest>) -> GrpcResult<v1::VersionsResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure(&operation::RANGE, self.services.kv.versions(&caller, request)).await
+        let read =
+            |timeout_ms| self.services.kv.versions(&caller, v1::VersionsRequest { timeout_ms, ..request.clone() });
+        self.read_in_turn(&operation::RANGE, request.timeout_ms, read).await
     }
 
     async fn retention(&self, request: Request<v1::RetentionRequest>) -> GrpcResult<v1::RetentionResponse> {
@@ -334,11 +303,7 @@ impl Vitals for Handlers {
 mod tests {
     use super::*;
     use crate::router::tests::TestNode;
-    use bytes::Bytes;
-    use futures::poll;
     use mareedb_config::Config;
-    use mareedb_ipc::wire::gateway::ToConsensus;
-    use std::pin::pin;
 
     #[test]
     fn the_clients_deadline_replaces_a_missing_timeout() {
@@ -363,35 +328,5 @@ mod tests {
             assert_eq!(timeout_ms(given, 0), ms, "{given}");
             assert_eq!(timeout_ms(given, 7), 7);
         }
-    }
-
-    #[tokio::test]
-    async fn the_next_page_of_a_stream_is_read_once_there_is_capacity_for_it() {
-        let mut node = TestNode::new(Config::default());
-        node.set_leaders(1, 1);
-        let router = node.router.clone();
-        let kv = KvService::new(router.clone());
-        let remaining = |timeout_ms, last_page_bytes| RemainingRange {
-            request: v1::RangeRequest { start: Bytes::from_static(b"k"), timeout_ms, ..v1::RangeRequest::default() },
-            left: u64::MAX,
-            last_page_bytes,
-        };
-        let max = router.response_bytes.max();
-        assert!(router.response_bytes.reserve(max, max));
-        let last_page_bytes = Some(1 << 20);
-        let timed_out = remaining(1, last_page_bytes).next_page(&kv, Caller::internal()).await;
-        let code = timed_out.err().map(|timed_out| timed_out.code);
-        assert_eq!(code, Some(ErrorCode::Overloaded));
-        let mut page = pin!(remaining(60_000, last_page_bytes).next_page(&kv, Caller::internal()));
-        assert!(poll!(page.as_mut()).is_pending());
-        assert!(node.has_no_call(), "nothing is read until capacity is available");
-        router.response_bytes.release(max);
-        let request = node.next_call(page.as_mut()).await;
-        assert!(matches!(request, ToConsensus::ReadIndex { .. }), "{request:?}");
-        // The first page does not wait, because the middleware has already checked the capacity.
-        assert!(router.response_bytes.reserve(max - (2 << 20), max));
-        let mut first = pin!(remaining(60_000, None).next_page(&kv, Caller::internal()));
-        let request = node.next_call(first.as_mut()).await;
-        assert!(matches!(request, ToConsensus::ReadIndex { .. }), "{request:?}");
     }
 }

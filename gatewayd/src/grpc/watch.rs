@@ -3,27 +3,20 @@
 //! tonic retains a buffer per stream that is as large as the stream's largest message. 10,000 idle watches would hold
 //! 80 MiB, or 10 GiB after receiving a 1 MiB value.
 
-use super::{Handlers, PREFIX_BYTES, append_message, trailers};
-use crate::auth::Caller;
-use crate::limits::decoding::{self, LimitedCodec};
+use super::{Handlers, PREFIX_BYTES, append_message, read_request, stream_response, trailers};
 use crate::pipeline::operation;
 use crate::service::watch::{Format, Message, Watch};
-use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use bytes::Bytes;
-use http::header::CONTENT_TYPE;
-use http_body_util::StreamBody;
 use hyper::body::Frame;
-use mareedb_api::{ApiError, v1};
-use std::convert::Infallible;
-use tonic::metadata::GRPC_CONTENT_TYPE;
-use tonic::{Status, Streaming};
+use mareedb_api::v1;
+use tonic::Status;
 
 pub(super) const PATH: &str = "/mareedb.v1.Kv/Watch";
 
 /// Encodes a response as an uncompressed, length-prefixed gRPC message.
-fn encode(watch: &Watch, Message { revision, changes, more, stale, cluster_id }: Message) -> Bytes {
+fn encode(watch: &Watch, Message { revision, changes, more, stale, cluster_id, capacity }: Message) -> Bytes {
     let mut bytes = Vec::new();
     append_message(&v1::WatchResponse { revision, changes: Vec::new(), more, stale, cluster_id }, &mut bytes);
     // Protobuf allows fields in any order.
@@ -34,16 +27,14 @@ fn encode(watch: &Watch, Message { revision, changes, more, stale, cluster_id }:
     bytes[1..PREFIX_BYTES].copy_from_slice(&len.to_be_bytes());
     // The watch budget is charged only for the length.
     bytes.shrink_to_fit();
+    if let Some(capacity) = capacity {
+        capacity.pass_to_next_frame();
+    }
     bytes.into()
 }
 
 async fn open(handlers: &Handlers, request: Request) -> Result<Watch, Status> {
-    let (router, decoder) = (&handlers.router, LimitedCodec::<(), v1::WatchRequest>::new(decoding::REQUEST_LIMIT));
-    let caller: Caller = request.extensions().get().cloned().expect("the middleware sets the caller");
-    let mut messages = Streaming::new_request(decoder, request.into_body(), None, Some(router.body_bytes_max()));
-    let request = messages.message().await?.ok_or_else(|| ApiError::bad_request("the request has no message"))?;
-    // Read the body to its end, because dropping it early resets the stream.
-    messages.trailers().await?;
+    let (caller, request) = read_request::<v1::WatchRequest>(&handlers.router, request).await?;
     Ok(handlers
         .measure(&operation::WATCH, Watch::open(&handlers.services.watches, &caller, request))
         .await?
@@ -60,11 +51,9 @@ pub(super) async fn serve(handlers: Handlers, request: Request) -> Response {
                     Ok(message) => (Frame::data(encode(&watch, message)), Some(watch)),
                     Err(error) => (Frame::trailers(trailers(error.into())), None),
                 };
-                Some((Ok::<_, Infallible>(frame), watch))
+                Some((frame, watch))
             });
-            let mut response = Response::new(Body::new(StreamBody::new(frames)));
-            response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
-            response
+            stream_response(frames)
         }
         Err(status) => status.into_http(),
     }

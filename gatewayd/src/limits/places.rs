@@ -13,7 +13,8 @@ const OTHER_LONG_LIVED_CALLS_MAX: u64 = 1 << 16;
 
 /// Has one permit for each further call that the node accepts.
 pub(crate) struct Places {
-    /// For unary calls, whether they are executing or waiting for an admission slot.
+    /// For unary calls, whether they are executing or waiting for an admission slot. Native requests take one while
+    /// they wait for memory.
     pub(crate) queued: Arc<Semaphore>,
     /// For long-lived calls, which hold neither an admission slot nor body capacity.
     pub(crate) long_lived: Arc<Semaphore>,

@@ -7,7 +7,6 @@
 use super::operation::{Operation, Rule, Shedding};
 use crate::auth::Client;
 use crate::limits::byte_budget::{self, RequestCapacity};
-use crate::limits::responses;
 use crate::router::Router;
 use mareedb_api::{ApiError, ErrorCode};
 use std::sync::Arc;
@@ -69,12 +68,8 @@ fn check_connection(router: &Router, client: &Client, operation: &Operation) -> 
 fn check_load(router: &Router, shedding: Shedding, reserves_body: bool) -> Result<Admitted, Rejection> {
     let take = |places: &Arc<Semaphore>| places.clone().try_acquire_owned().map_err(|_| Rejection::NoSlot);
     let place = match shedding {
-        // The order matters, because `is_full` counts a rejection.
-        Shedding::BySlots | Shedding::BySlotsAndMemory if router.admission.is_full() => return Err(Rejection::NoSlot),
-        Shedding::BySlotsAndMemory if router.is_response_budget_full() => {
-            return Err(Rejection::Other(responses::no_capacity()));
-        }
-        Shedding::Never | Shedding::BySlots | Shedding::BySlotsAndMemory => None,
+        Shedding::BySlots if router.admission.is_full() => return Err(Rejection::NoSlot),
+        Shedding::Never | Shedding::BySlots => None,
         Shedding::ByQueue => Some(take(&router.places.queued)?),
         Shedding::ByLongLivedCalls => Some(take(&router.places.long_lived)?),
     };

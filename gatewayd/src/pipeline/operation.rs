@@ -5,7 +5,7 @@
 use super::GRPC_PATHS;
 use crate::auth::{ReadConsistency, Requirement};
 use crate::limits::responses::ResponseKind;
-use Shedding::{ByLongLivedCalls, ByQueue, BySlots, BySlotsAndMemory};
+use Shedding::{ByLongLivedCalls, ByQueue, BySlots};
 use mareedb_api::values::Power;
 
 /// The access rule of an operation.
@@ -54,8 +54,8 @@ operations! {
     "Kv/Put" => PUT = write(KEYS).measured("put").shed(BySlots);
     "Kv/Get" => GET = read(KEYS).measured("get").shed(BySlots);
     "Kv/Delete" => DELETE = write(KEYS).measured("delete").shed(BySlots);
-    "Kv/Txn" => TXN = write(KEYS).measured("txn").shed(BySlotsAndMemory);
-    "Kv/Range" | "Kv/Count" | "Kv/Versions" => RANGE = read(KEYS).measured("range").shed(BySlotsAndMemory);
+    "Kv/Txn" => TXN = write(KEYS).measured("txn").shed(BySlots);
+    "Kv/Range" | "Kv/Count" | "Kv/Versions" => RANGE = read(KEYS).measured("range").shed(BySlots);
     "Kv/DeleteRange" => DELETE_RANGE = write(KEYS).measured("delete").shed(BySlots);
     "Kv/Watch" => WATCH = watch(KEYS).measured("watch");
     "Kv/Retention" => RETENTION = write(KEYS).measured("retention");
@@ -154,8 +154,6 @@ pub(crate) enum Shedding {
     Never,
     /// While all slots are in use.
     BySlots,
-    /// Also while the largest possible response would not fit. This is for responses that grow with the matching data.
-    BySlotsAndMemory,
     /// While too many calls wait for a slot. This is for etcd clients, which do not retry.
     ByQueue,
     /// While too many calls without a deadline are open.

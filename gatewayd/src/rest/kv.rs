@@ -2,11 +2,12 @@
 
 use super::body::{expected_bytes, read_body};
 use super::condition::condition;
-use super::conversion::{convert, convert_response};
+use super::conversion::convert;
 use super::query::Params;
 use super::reply::{Failure, Json, json};
 use super::{App, Context, token};
 use crate::auth::Caller;
+use crate::limits::responses::Charged;
 use crate::pipeline::operation;
 use crate::service::kv::{Page, remaining_ms};
 use axum::body::Body;
@@ -127,7 +128,7 @@ pub(super) async fn get_key(app: &App, caller: &Caller, params: Params, request:
             timeout_ms: params.timeout_ms(),
         };
         params.finish()?;
-        let v1::GetResponse { item, age_ms } = app.services.kv.get(caller, request).await?;
+        let Charged(v1::GetResponse { item, age_ms }, capacity) = app.services.kv.get_in_turn(caller, request).await?;
         let item = item.ok_or_else(|| {
             let age = age_ms.map(|ms| format!(" (as of at most {ms} ms ago)")).unwrap_or_default();
             ApiError::new(ErrorCode::NotFound, format!("{} does not exist{age}", crate::text::display_key(&key)))
@@ -153,7 +154,7 @@ pub(super) async fn get_key(app: &App, caller: &Caller, params: Params, request:
             return Ok((StatusCode::NOT_MODIFIED, headers, more).into_response());
         }
         // The content type of `Bytes` is application/octet-stream.
-        Ok((headers, more, item.value).into_response())
+        Ok(Charged((headers, more, item.value), capacity).into_response())
     };
     app.measure(&operation::GET, response).await
 }
@@ -173,11 +174,25 @@ async fn versions(
         timeout_ms: params.timeout_ms(),
     };
     params.finish()?;
-    let (found, encoding) = (app.services.kv.versions(caller, request).await?, params.encoding());
-    let document = convert_response(&app.router, found.encoded_len(), move || {
-        Ok(Json::of(&Versions { changes: Change::all(&found.changes, encoding)?, more: found.more }))
-    });
-    Ok(document.await?.map_err(not_text)?.into_response())
+    let (mut turn, encoding) = (app.router.turn(request.timeout_ms)?, params.encoding());
+    loop {
+        if turn.has_missed() {
+            turn.wait(0).await?;
+        }
+        let request = v1::VersionsRequest { timeout_ms: turn.timeout_ms(), ..request.clone() };
+        let found = app.services.kv.versions(caller, request).await?;
+        let bytes = found.encoded_len();
+        if !turn.cover(bytes) {
+            continue;
+        }
+        let document = convert(bytes, move || {
+            Ok(Json::of(&Versions { changes: Change::all(&found.changes, encoding)?, more: found.more }))
+        });
+        let document = document.await.map_err(not_text)?;
+        if turn.cover(document.bytes()) {
+            return Ok(turn.finish(document).into_response());
+        }
+    }
 }
 
 /// Builds numeric headers, omitting those without a value.
@@ -308,19 +323,25 @@ pub(super) async fn list(Context(app, caller): Context, params: Params) -> Resul
             let (revision, next) = token::read(&token)?;
             crate::service::kv::continue_at(&mut request, revision, next);
         }
-        let limit = app.router.page_items(request.limit);
-        let page = app.services.kv.page(&caller, &request, limit).await?;
-        let is_mixed = page.is_mixed();
-        let Page { items, revision, next_revision, next, age_ms } = page;
-        let token = next.map(|next| token::write(next_revision, &next));
-        let encoding = params.encoding();
-        let bytes = items.iter().map(|item| item.key.len() + item.value.len()).sum();
-        let document = convert_response(&app.router, bytes, move || {
-            let document = RangeAnswer::from_proto(&items, revision, token, encoding)?;
-            Ok(Json::of(&document))
-        });
-        let document = document.await?.map_err(not_text)?;
-        Ok(([revision_header(revision)], staleness_headers(age_ms, is_mixed), document).into_response())
+        let (limit, encoding) = (app.router.page_items(request.limit), params.encoding());
+        let mut turn = app.router.turn(request.timeout_ms)?;
+        loop {
+            let page = app.services.kv.page_in_turn(&caller, &request, limit, &mut turn).await?;
+            let is_mixed = page.is_mixed();
+            let Page { items, revision, next_revision, next, age_ms, .. } = page;
+            let token = next.map(|next| token::write(next_revision, &next));
+            let bytes = items.iter().map(|item| item.key.len() + item.value.len()).sum();
+            let document = convert(bytes, move || {
+                let document = RangeAnswer::from_proto(&items, revision, token, encoding)?;
+                Ok(Json::of(&document))
+            });
+            let document = document.await.map_err(not_text)?;
+            // Escaped text may take more memory than has been reserved.
+            if turn.cover(document.bytes()) {
+                let response = ([revision_header(revision)], staleness_headers(age_ms, is_mixed), document);
+                return Ok(turn.finish(response).into_response());
+            }
+        }
     };
     app.measure(&operation::RANGE, response).await
 }
@@ -352,13 +373,13 @@ pub(super) async fn txn(
         (request.idempotency_key, request.signature) = (idempotency_key, signature);
         // Recompute the timeout, because the conversion may have waited for a thread.
         request.timeout_ms = remaining_ms(deadline);
-        let outcome = app.services.kv.txn(&caller, request).await?;
+        let Charged(outcome, capacity) = app.services.kv.txn_in_turn(&caller, request).await?;
         let document = convert(outcome.encoded_len(), move || {
             let document =
                 TxnAnswer::from_proto(&outcome, encoding).map_err(|error| encoding_error(&outcome, error))?;
             Ok::<_, ApiError>(Json::of(&document))
         });
-        Ok(document.await?.into_response())
+        Ok(Charged(document.await?, capacity).into_response())
     };
     app.measure(&operation::TXN, response).await
 }

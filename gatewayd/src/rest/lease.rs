@@ -5,11 +5,12 @@ use super::kv::{idempotency_key, not_text};
 use super::query::Params;
 use super::reply::{Failure, json};
 use super::{App, Context, LOCKS};
+use crate::limits::responses::Charged;
 use crate::pipeline::operation;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderMap, Uri};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use mareedb_api::rest::{Decimal, Holders, Lease, Leases, LockAnswer, RevokeAnswer, decode_key};
 use mareedb_api::{ApiError, v1};
@@ -86,8 +87,11 @@ pub(super) async fn get_lease(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let response = async {
-        let lease = app.services.leases.get_lease(&caller, lease_request(&id, &params, &headers)?).await?;
-        Ok(json(&document(&lease, &params)?))
+        let request = lease_request(&id, &params, &headers)?;
+        let read =
+            |timeout_ms| app.services.leases.get_lease(&caller, v1::LeaseRequest { timeout_ms, ..request.clone() });
+        let Charged(lease, capacity) = app.router.turn(request.timeout_ms)?.read(read).await?;
+        Ok(Charged(json(&document(&lease, &params)?), capacity).into_response())
     };
     app.measure(&operation::READ_LEASES, response).await
 }
@@ -100,9 +104,11 @@ pub(super) async fn list(Context(app, caller): Context, params: Params) -> Resul
             timeout_ms: params.timeout_ms(),
         };
         params.finish()?;
-        let found = app.services.leases.list_leases(&caller, request).await?.leases;
-        let leases = found.iter().map(|lease| document(lease, &params));
-        Ok(json(&Leases { leases: leases.collect::<Result<_, _>>()? }))
+        let read =
+            |timeout_ms| app.services.leases.list_leases(&caller, v1::ListLeasesRequest { timeout_ms, ..request });
+        let Charged(found, capacity) = app.router.turn(request.timeout_ms)?.read(read).await?;
+        let leases = found.leases.iter().map(|lease| document(lease, &params));
+        Ok(Charged(json(&Leases { leases: leases.collect::<Result<_, _>>()? }), capacity).into_response())
     };
     app.measure(&operation::READ_LEASES, response).await
 }
@@ -144,12 +150,12 @@ pub(super) async fn lock(
 pub(super) async fn holders(Context(app, caller): Context, uri: Uri, params: Params) -> Result<Response, Failure> {
     let response = async {
         params.finish()?;
-        let found = app
-            .services
-            .locks
-            .holders(&caller, v1::HoldersRequest { name: name_of(&uri)?, timeout_ms: params.timeout_ms() })
-            .await?;
-        Ok(json(&Holders::from_proto(&found, params.encoding()).map_err(not_text)?))
+        let name = name_of(&uri)?;
+        let read =
+            |timeout_ms| app.services.locks.holders(&caller, v1::HoldersRequest { name: name.clone(), timeout_ms });
+        let Charged(found, capacity) = app.router.turn(params.timeout_ms())?.read(read).await?;
+        let document = json(&Holders::from_proto(&found, params.encoding()).map_err(not_text)?);
+        Ok(Charged(document, capacity).into_response())
     };
     app.measure(&operation::HOLDERS, response).await
 }

@@ -1,5 +1,7 @@
 //! Converts JSON documents and API errors into HTTP responses.
 
+use crate::limits::memory::SMALL_BYTES;
+use crate::limits::responses::Charged;
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -22,8 +24,17 @@ impl Json {
     pub(super) fn of<T: Serialize>(document: &T) -> Json {
         Json(serde_json::to_vec(document).map(|mut body| {
             body.push(b'\n');
+            // The response budget is charged only for the length.
+            if body.len() > SMALL_BYTES {
+                body.shrink_to_fit();
+            }
             body
         }))
+    }
+
+    /// Returns the size of the document.
+    pub(super) fn bytes(&self) -> usize {
+        self.0.as_ref().map_or(0, Vec::len)
     }
 
     fn with_status(self, status: StatusCode) -> Response {
@@ -40,6 +51,16 @@ impl Json {
 impl IntoResponse for Json {
     fn into_response(self) -> Response {
         self.with_status(StatusCode::OK)
+    }
+}
+
+impl<T: IntoResponse> IntoResponse for Charged<T> {
+    fn into_response(self) -> Response {
+        let mut response = self.0.into_response();
+        if let Some(capacity) = self.1 {
+            capacity.pass_to_body(response.extensions_mut());
+        }
+        response
     }
 }
 

@@ -155,13 +155,21 @@ pub(super) async fn watch(
         let params = Params::parse_with(uri.query().unwrap_or_default(), &["key", "prefix", "start", "end"])?;
         Ok((Watch::open(&app.services.watches, &caller, request(&params, &headers)?).await?, params.encoding()))
     };
-    let (watch, encoding) = app.measure(&operation::WATCH, opened).await?;
+    let (mut watch, encoding) = app.measure(&operation::WATCH, opened).await?;
+    if encoding == Encoding::Utf8 {
+        watch.reserve_for_text();
+    }
     let mut cluster = app.router.cluster_id();
     cluster.truncate(CLUSTER_DIGITS);
     let first = (watch, cluster, format!("retry: {RETRY_MS}\n").into_bytes());
     let events = futures::stream::unfold(Some(first), move |state| async move {
         let (mut watch, cluster, mut out) = state?;
-        let added = watch.next().await.and_then(|message| add_events(&mut out, &watch, &message, &cluster, encoding));
+        let added = watch.next().await.and_then(|mut message| {
+            if let Some(capacity) = message.capacity.take() {
+                capacity.pass_to_next_frame();
+            }
+            add_events(&mut out, &watch, &message, &cluster, encoding)
+        });
         if let Err(error) = &added {
             add_event(&mut out, "error", None, &error.to_body());
         }

@@ -43,7 +43,7 @@ use crate::limits::byte_budget::ByteBudget;
 use crate::limits::memory::{Budgets, body_bytes_max};
 use crate::limits::pauses::Pauses;
 use crate::limits::places::Places;
-use crate::limits::responses::{StreamBudget, WatchBudget};
+use crate::limits::responses::{StreamBudget, Turn, WatchBudget};
 use crate::limits::shutdown::Shutdown;
 use crate::limits::sizes::{check_length, page_size};
 use crate::peer::{CallError, Peers};
@@ -256,9 +256,9 @@ impl Router {
         )
     }
 
-    /// Returns whether the response budget currently has no capacity for the largest response.
-    pub(crate) fn is_response_budget_full(&self) -> bool {
-        self.response_bytes.is_full(self.body_bytes_max())
+    /// Starts a request's claim to the response budget, which ends after `timeout_ms`.
+    pub(crate) fn turn(&self, timeout_ms: u64) -> Result<Turn<'_>, ApiError> {
+        Ok(Turn::new(&self.response_bytes, &self.places.queued, self.deadline(timeout_ms)?))
     }
 
     /// Returns the latest cluster view from consensusd, or `None` if it has not reported one yet.

@@ -3,11 +3,9 @@
 use super::{Authorized, Freshness, RETRY_DELAY, Router, is_outdated, outdated};
 use crate::auth::{Caller, ReadConsistency};
 use crate::limits::admission::Kind;
-use crate::limits::responses::{ResponseKind, no_capacity};
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::selector::item_bytes;
 use mareedb_ipc::wire::stable::command::{Item, Order};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadResponse, Sorted};
 use std::cmp::Ordering;
@@ -161,6 +159,8 @@ impl Router {
         let mut all =
             ReadResponse { items: Vec::new(), elections: Vec::new(), more: false, revision, applied_index: 0 };
         let mut age = Some(Duration::ZERO);
+        // A read that asks for less than a full page has reserved no memory, and only tries whether the range is small.
+        let is_trial = u64::from(scan.max_bytes) < self.config.limits.page_bytes_max;
         for partition in partitions {
             // Reading one item beyond a full page reveals whether there are more.
             let taken = if is_by_key { u32::try_from(all.items.len()).unwrap_or(u32::MAX) } else { 0 };
@@ -168,10 +168,11 @@ impl Router {
                 continue;
             };
             let start = partition.range.start.clone().max(scan.start.clone());
-            // The items of earlier partitions stay in memory for as long as this one takes.
-            let reserve =
-                |bytes| ResponseKind::Read.reserve_for_client(&self.response_bytes, bytes).ok_or_else(no_capacity);
-            let _capacity = all.items.iter().map(item_bytes).reduce(usize::saturating_add).map(reserve).transpose()?;
+            // The items of earlier partitions would stay in memory for as long as this one takes.
+            if is_trial && all.items.first().is_some_and(|item| item.bytes() > scan.max_bytes as usize) {
+                (all.items, all.more) = (Vec::new(), true);
+                break;
+            }
             let page = self.read_partition(Kind::Other, &start, &query, freshness, deadline).await?;
             age = age.zip(self.age_of_read(freshness, &start, &page)).map(|(a, b)| a.max(b));
             merge(scan, &mut all, page);

@@ -9,6 +9,7 @@
 //! truncated body as complete: after a reset with `NO_ERROR`, and after closing the connection itself because the
 //! client did not respond to pings.
 
+use super::ledger::Ledger;
 use bytes::Bytes;
 use http::{Request, Version};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
@@ -28,7 +29,7 @@ pub(crate) const OVERHEAD_BYTES: usize = 4 << 10;
 /// A limit on the number of bytes held at any one time.
 #[derive(Debug)]
 pub struct ByteBudget {
-    reserved: AtomicUsize,
+    pub(crate) ledger: Ledger,
     max: usize,
     rejections: AtomicU64,
     /// Whether a task waits for `released`.
@@ -46,8 +47,8 @@ pub struct RequestCapacity {
 impl ByteBudget {
     /// Creates a budget of `max` bytes.
     pub fn new(max: usize) -> Arc<ByteBudget> {
-        let (reserved, rejections, is_awaited, released) = Default::default();
-        Arc::new(ByteBudget { reserved, max, rejections, is_awaited, released })
+        let (ledger, rejections, is_awaited, released) = Default::default();
+        Arc::new(ByteBudget { ledger, max, rejections, is_awaited, released })
     }
 
     /// Reserves capacity for a request whose body has not arrived yet. Returns `None` if the budget is exhausted.
@@ -65,16 +66,12 @@ impl ByteBudget {
 
     /// Reserves `bytes` of capacity. Returns `false` if the total would exceed `max`.
     pub(crate) fn reserve(&self, bytes: usize, max: usize) -> bool {
-        let result = self.reserved.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |reserved| {
-            let after = reserved.checked_add(bytes)?;
-            (after <= max).then_some(after)
-        });
-        result.is_ok()
+        max.checked_sub(bytes).is_some_and(|reserved_max| self.ledger.add_unless_above(bytes, reserved_max))
     }
 
     /// Releases reserved capacity.
     pub(crate) fn release(&self, bytes: usize) {
-        self.reserved.fetch_sub(bytes, Ordering::SeqCst);
+        self.ledger.release(bytes);
         if self.is_awaited.load(Ordering::SeqCst) {
             self.is_awaited.store(false, Ordering::SeqCst);
             self.released.notify_waiters();
@@ -89,8 +86,7 @@ impl ByteBudget {
     /// Returns whether a response of `largest` bytes would not fit. The budget is never used to its last byte, so
     /// checking for a smaller size would admit reads whose responses are then rejected.
     pub(crate) fn is_full(&self, largest: usize) -> bool {
-        let reserved = self.reserved.load(Ordering::Relaxed);
-        let after = reserved.saturating_add(largest).saturating_add(OVERHEAD_BYTES);
+        let after = self.ledger.reserved().saturating_add(largest).saturating_add(OVERHEAD_BYTES);
         after > self.max
     }
 

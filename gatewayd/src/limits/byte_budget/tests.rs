@@ -43,7 +43,7 @@ async fn bodies_hold_capacity_until_their_requests_complete() {
     let error = ApiError::from_status(&rejected.unwrap_err()).unwrap();
     assert_eq!(error.code, ErrorCode::Overloaded);
     drop((first, held));
-    assert_eq!(budget.reserved.load(Ordering::Relaxed), 0);
+    assert_eq!(budget.ledger.reserved(), 0);
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn a_buffer_keeps_its_capacity_while_it_is_resized() {
     // Other holders may overfill the budget, and a new reservation would then fail.
     assert!(budget.reserve(50_000, usize::MAX));
     assert!(buffer.resize(&budget, 20_000) && buffer.resize(&budget, 15_000));
-    assert_eq!(budget.reserved.load(Ordering::Relaxed), OVERHEAD_BYTES + 65_000);
+    assert_eq!(budget.ledger.reserved(), OVERHEAD_BYTES + 65_000);
     assert!(!buffer.resize(&budget, 16_000));
-    assert_eq!(budget.reserved.load(Ordering::Relaxed), 50_000);
+    assert_eq!(budget.ledger.reserved(), 50_000);
 }

@@ -177,7 +177,8 @@ impl ResponseBody {
 
     fn evictable(body: Body, budget: &WatchBudget, over_http2: Eviction) -> Option<ResponseBody> {
         let mut response = ResponseBody::with_capacity(body, &budget.bytes, ResponseKind::Read)?;
-        if let Some(outgoing) = &mut response.outgoing {
+        // A body of known length is an error, and not a stream.
+        if let Some(outgoing) = response.outgoing.as_mut().filter(|outgoing| outgoing.capacity.is_none()) {
             let eviction = if outgoing.http1 { Eviction::CloseConnection } else { over_http2 };
             let backlog = budget.new_backlog(outgoing.connection.clone(), eviction);
             let _ = CLIENT.try_with(|client| client.serve_watch(&backlog));
@@ -257,12 +258,14 @@ impl Outgoing {
         if data.is_empty() {
             return true;
         }
-        let passed = || CLIENT.try_with(|client| client.stream.as_ref()?.next_frame.take()).ok().flatten();
-        let capacity = self.capacity.take().or_else(|| passed().filter(|capacity| capacity.bytes >= data.len()));
-        let capacity = capacity.or_else(|| match &self.backlog {
-            Some(backlog) => ResponseCapacity::for_watch(&self.budget, &self.connection, backlog, data.len()),
-            None => self.kind.reserve(&self.budget, &self.connection, data.len()),
-        });
+        let capacity = if let Some(backlog) = &self.backlog {
+            let reserved = CLIENT.try_with(|client| client.next_message.take()).ok().flatten();
+            ResponseCapacity::for_watch(&self.budget, &self.connection, backlog, (data.len(), reserved))
+        } else {
+            let passed = || CLIENT.try_with(|client| client.stream.as_ref()?.next_frame.take()).ok().flatten();
+            let reserved = self.capacity.take().or_else(passed).map(|capacity| capacity.resized(data.len()));
+            reserved.or_else(|| self.kind.reserve(&self.budget, &self.connection, data.len()))
+        };
         let Some(capacity) = capacity else {
             self.budget.count_rejection();
             return false;

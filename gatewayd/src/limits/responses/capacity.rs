@@ -2,24 +2,21 @@
 
 use super::body::CHUNK_BYTES;
 use super::client::{CLIENT, Connection};
-use super::watches::Backlog;
+use super::watches::{Backlog, WatchCapacity};
 use crate::limits::byte_budget::{ByteBudget, OVERHEAD_BYTES};
+use crate::limits::memory::SMALL_BYTES;
+use http::Extensions;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout_at};
 
 /// Number of connections that together can exhaust the budget by not reading their responses.
 pub(super) const SHARES: usize = 4;
-/// Polling interval while waiting for capacity. Notifications would mostly fire for releases that are too small to
-/// help.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The kind of a response, which determines how much capacity it may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResponseKind {
-    /// The result of a read, which can safely be rejected and retried. Single-chunk responses may exceed the budget by
-    /// half, so that large unread responses do not starve them.
+    /// The result of a read, which can safely be repeated. Small ones may exceed the budget by up to half, so that they
+    /// never wait for large ones.
     Read,
     /// The outcome of a write, which is never rejected.
     Written,
@@ -31,10 +28,26 @@ pub enum ResponseKind {
     Streamed,
 }
 
+fn current_connection() -> Arc<Connection> {
+    CLIENT.try_with(|client| client.connection.clone()).unwrap_or_default()
+}
+
 impl ResponseKind {
-    /// Reserves capacity for a response to the client that this task serves.
+    /// Returns the total up to which a response of `bytes` may fill the budget.
+    fn limit(self, budget: &ByteBudget, bytes: usize) -> usize {
+        let max = budget.max();
+        match self {
+            ResponseKind::Read if bytes > SMALL_BYTES => max,
+            ResponseKind::Read if bytes > CHUNK_BYTES => max.saturating_add(max / 4),
+            ResponseKind::Read | ResponseKind::Watch => max.saturating_add(max / 2),
+            ResponseKind::Status => max.saturating_mul(2),
+            ResponseKind::Written | ResponseKind::Streamed => usize::MAX,
+        }
+    }
+
+    /// Reserves capacity for a response to the client that this task serves, unless it would have to wait.
     pub(crate) fn reserve_for_client(self, budget: &Arc<ByteBudget>, bytes: usize) -> Option<ResponseCapacity> {
-        self.reserve(budget, &CLIENT.try_with(|client| client.connection.clone()).unwrap_or_default(), bytes)
+        self.reserve(budget, &current_connection(), bytes)
     }
 
     pub(super) fn reserve(
@@ -43,18 +56,8 @@ impl ResponseKind {
         connection: &Arc<Connection>,
         bytes: usize,
     ) -> Option<ResponseCapacity> {
-        let max = budget.max();
-        let (max, share) = match self {
-            ResponseKind::Read if bytes > CHUNK_BYTES => (max, max / SHARES),
-            ResponseKind::Read | ResponseKind::Watch => (max.saturating_add(max / 2), max / SHARES),
-            ResponseKind::Written => (usize::MAX, usize::MAX),
-            ResponseKind::Status => (max.saturating_mul(2), max / SHARES),
-            ResponseKind::Streamed => {
-                return ResponseCapacity::reserve(self, budget, connection, 0, usize::MAX, usize::MAX);
-            }
-        };
-        let bytes = bytes.saturating_add(OVERHEAD_BYTES);
-        ResponseCapacity::reserve(self, budget, connection, bytes, max, share)
+        let mut capacity = ResponseCapacity::empty(self, budget, connection.clone());
+        (self == ResponseKind::Streamed || capacity.cover(bytes)).then_some(capacity)
     }
 }
 
@@ -68,69 +71,101 @@ pub(crate) struct ResponseCapacity {
     pub(super) backlog: Option<Arc<Backlog>>,
 }
 
+/// Returns the size to which a reservation of `held` bytes changes for a message of `bytes`. It ignores a small excess.
+pub(super) fn resized(held: usize, bytes: usize) -> usize {
+    let needed = bytes.saturating_add(OVERHEAD_BYTES);
+    if (needed..needed.saturating_add(OVERHEAD_BYTES)).contains(&held) { held } else { needed }
+}
+
 impl ResponseCapacity {
-    /// Reserves capacity. Returns `None` if all responses together would exceed `max`, or the connection's responses
-    /// would exceed `share`. An unused share admits one response of any size.
-    pub(super) fn reserve(
-        kind: ResponseKind,
-        budget: &Arc<ByteBudget>,
-        connection: &Arc<Connection>,
-        bytes: usize,
-        max: usize,
-        share: usize,
-    ) -> Option<ResponseCapacity> {
-        let own = &connection.reserved_bytes;
-        let reserved = own.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |own| {
-            let after = own.checked_add(bytes)?;
-            (own == 0 || after <= share).then_some(after)
-        });
-        reserved.ok()?;
-        if !budget.reserve(bytes, max) {
-            own.fetch_sub(bytes, Ordering::Relaxed);
-            return None;
-        }
-        Some(ResponseCapacity { kind, budget: budget.clone(), connection: connection.clone(), bytes, backlog: None })
+    fn empty(kind: ResponseKind, budget: &Arc<ByteBudget>, connection: Arc<Connection>) -> ResponseCapacity {
+        ResponseCapacity { kind, budget: budget.clone(), connection, bytes: 0, backlog: None }
     }
 
-    /// Reserves capacity for a watch message. The watch has already checked for capacity, but encoding or other watches
-    /// may have consumed more since then.
+    /// Reserves capacity for a read only if half of the budget and of the connection's share stay free.
+    pub(super) fn spare(budget: &Arc<ByteBudget>, bytes: usize) -> Option<ResponseCapacity> {
+        let mut capacity = ResponseCapacity::empty(ResponseKind::Read, budget, current_connection());
+        (bytes <= budget.max() / SHARES && capacity.cover_within(bytes, budget.max() / 2)).then_some(capacity)
+    }
+
+    /// Waits for the capacity of a read, first in the queue of its connection and then in that of the node.
+    async fn in_turn(budget: &Arc<ByteBudget>, bytes: usize) -> ResponseCapacity {
+        let (kind, connection) = (ResponseKind::Read, current_connection());
+        let (limit, bytes) = (kind.limit(budget, bytes), bytes.saturating_add(OVERHEAD_BYTES));
+        let share = connection.share.reserve_in_turn(bytes, limit / SHARES).await;
+        budget.ledger.reserve_in_turn(bytes, limit).await.keep();
+        share.keep();
+        ResponseCapacity { kind, budget: budget.clone(), connection, bytes, backlog: None }
+    }
+
+    /// Returns the capacity for a message of a long-lived stream. Only a message without events, or of a call other than
+    /// a watch, has none `reserved`.
     pub(super) fn for_watch(
         budget: &Arc<ByteBudget>,
         connection: &Arc<Connection>,
         backlog: &Arc<Backlog>,
-        bytes: usize,
+        (bytes, reserved): (usize, Option<WatchCapacity>),
     ) -> Option<ResponseCapacity> {
-        let bytes = bytes.saturating_add(OVERHEAD_BYTES);
-        budget.reserve(bytes, budget.max().saturating_add(budget.max() / 2)).then(|| {
-            backlog.add(bytes);
-            ResponseCapacity {
-                kind: ResponseKind::Watch,
-                budget: budget.clone(),
-                connection: connection.clone(),
-                bytes,
-                backlog: Some(backlog.clone()),
-            }
-        })
+        let kind = ResponseKind::Watch;
+        let bytes = match reserved {
+            Some(reserved) => reserved.into_bytes(bytes),
+            None => Some(bytes + OVERHEAD_BYTES).filter(|needed| budget.reserve(*needed, kind.limit(budget, bytes)))?,
+        };
+        backlog.add(bytes);
+        let (budget, connection) = (budget.clone(), connection.clone());
+        Some(ResponseCapacity { kind, budget, connection, bytes, backlog: Some(backlog.clone()) })
     }
 
-    /// Extends the capacity of a read to a response of `bytes`. Releases it if the difference does not fit.
-    pub(crate) fn grown_to(mut self, bytes: usize) -> Option<ResponseCapacity> {
-        let missing = bytes.saturating_add(OVERHEAD_BYTES).saturating_sub(self.bytes);
-        if missing > 0 {
-            let mut more = self.kind.reserve(&self.budget, &self.connection, missing)?;
-            self.bytes += std::mem::take(&mut more.bytes);
+    /// Returns whether the capacity suffices for a response of `bytes`.
+    pub(crate) fn covers(&self, bytes: usize) -> bool {
+        self.bytes >= bytes.saturating_add(OVERHEAD_BYTES)
+    }
+
+    /// Extends the capacity to a response of `bytes`. Returns `false` if it would have to wait for that.
+    pub(super) fn cover(&mut self, bytes: usize) -> bool {
+        self.covers(bytes) || self.cover_within(bytes, self.kind.limit(&self.budget, bytes))
+    }
+
+    fn cover_within(&mut self, bytes: usize, limit: usize) -> bool {
+        let missing = bytes.saturating_add(OVERHEAD_BYTES) - self.bytes;
+        if !self.connection.share.try_reserve(missing, limit / SHARES) {
+            return false;
         }
-        Some(self)
+        if !self.budget.ledger.try_reserve(missing, limit) {
+            self.connection.share.release(missing);
+            return false;
+        }
+        self.bytes += missing;
+        true
+    }
+
+    /// Adjusts the capacity to the actual size of a response that exists, even if that exceeds the budget.
+    pub(crate) fn resized(mut self, bytes: usize) -> ResponseCapacity {
+        let bytes = resized(self.bytes, bytes);
+        self.budget.ledger.resize(self.bytes, bytes);
+        self.connection.share.resize(self.bytes, bytes);
+        self.bytes = bytes;
+        self
     }
 
     /// Leaves the capacity to the next frame of this task's HTTP/2 stream. If it were released and reserved again,
-    /// another thread could take it in between.
+    /// another request could take it in between.
     pub(crate) fn pass_to_next_frame(self) {
         let _ = CLIENT.try_with(|client| {
             if let Some(stream) = &client.stream {
                 stream.next_frame.set(Some(self));
             }
         });
+    }
+
+    /// Leaves the capacity to the body of the response that has these extensions.
+    pub(crate) fn pass_to_body(self, extensions: &mut Extensions) {
+        extensions.insert(Arc::new(self));
+    }
+
+    /// Takes the capacity that a handler has [passed to its body](Self::pass_to_body).
+    pub(crate) fn take_from(extensions: &mut Extensions) -> Option<ResponseCapacity> {
+        extensions.remove::<Arc<ResponseCapacity>>().and_then(Arc::into_inner)
     }
 }
 
@@ -139,26 +174,20 @@ impl Drop for ResponseCapacity {
         self.budget.release(self.bytes);
         match &self.backlog {
             Some(backlog) => backlog.release(self.bytes),
-            None => drop(self.connection.reserved_bytes.fetch_sub(self.bytes, Ordering::Relaxed)),
+            None => self.connection.share.release(self.bytes),
         }
     }
 }
 
-/// Waits until `deadline` to reserve capacity for a read that has yet to run. The response makes its own reservation
-/// unless this one is [passed to it](ResponseCapacity::pass_to_next_frame).
+/// Waits until `deadline` to reserve capacity for a read that has yet to run. The caller must hold no other capacity.
 pub(crate) async fn wait_for_capacity(
     budget: &Arc<ByteBudget>,
     bytes: usize,
     deadline: Instant,
 ) -> Option<ResponseCapacity> {
-    loop {
-        if let Some(capacity) = ResponseKind::Read.reserve_for_client(budget, bytes) {
-            return Some(capacity);
-        }
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return None;
-        }
-        sleep(POLL_INTERVAL.min(left)).await;
+    match ResponseKind::Read.reserve_for_client(budget, bytes) {
+        // Boxed, because it is rare and would make the future of every request larger.
+        None => Box::pin(timeout_at(deadline, ResponseCapacity::in_turn(budget, bytes))).await.ok(),
+        capacity => capacity,
     }
 }

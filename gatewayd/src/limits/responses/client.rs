@@ -2,12 +2,13 @@
 
 use super::capacity::{ResponseCapacity, ResponseKind};
 use super::streamed::Pool;
-use super::watches::{Backlog, Eviction};
+use super::watches::{Backlog, Eviction, WatchCapacity};
 use crate::limits::byte_budget::ByteBudget;
+use crate::limits::ledger::Ledger;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use std::cell::{Cell, OnceCell};
-use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -28,6 +29,8 @@ pub(super) struct Client {
     /// The HTTP/2 stream, or `None` if the task serves the whole connection. Such a task produces responses only over
     /// HTTP/1.1.
     pub(super) stream: Option<Stream>,
+    /// The capacity that a watch has reserved for the frame that it is about to yield.
+    pub(super) next_message: Cell<Option<WatchCapacity>>,
 }
 
 /// State shared by all responses on a connection.
@@ -36,8 +39,8 @@ pub(super) struct Connection {
     /// Unwritten chunks. Over HTTP/2 the count covers only short responses, whose streams have ended, but the progress
     /// time covers all responses.
     pub(super) unwritten: UnwrittenChunks,
-    /// Bytes of the budget reserved by this connection's responses.
-    pub(super) reserved_bytes: AtomicUsize,
+    /// The part of the budget that this connection's responses have reserved.
+    pub(super) share: Ledger,
     /// This connection's share of the memory for streamed responses.
     pub(super) frames: OnceLock<Pool>,
     /// The frames of streamed responses that wait for the client.
@@ -82,7 +85,7 @@ impl ClientResponses {
 
     /// Runs `work` on behalf of the connection, which is then charged for its responses.
     pub(crate) fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
-        CLIENT.scope(Client { connection: self.0, stream: None }, work)
+        CLIENT.scope(Client::connection(self.0), work)
     }
 
     /// Records that the client has accepted more of a response.
@@ -186,7 +189,12 @@ pub(crate) fn stall_deadline(stream: Instant, connection: Instant, limit: Durati
 impl Client {
     /// Creates the state for a new stream on `connection`.
     pub(super) fn stream(connection: Arc<Connection>) -> Client {
-        Client { connection, stream: Some(Stream::default()) }
+        Client { stream: Some(Stream::default()), ..Client::connection(connection) }
+    }
+
+    /// Creates the state for a task that serves the whole connection.
+    pub(super) fn connection(connection: Arc<Connection>) -> Client {
+        Client { connection, stream: None, next_message: Cell::new(None) }
     }
 
     /// Records that hyper received the single chunk of a short response. The chunk is counted only once it is passed

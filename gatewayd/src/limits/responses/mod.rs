@@ -2,7 +2,7 @@
 //!
 //! A response holds capacity from the byte budget until it is written to the socket. The request's admission slot is
 //! released as soon as the response is ready, so without this budget a few stalled clients could exhaust memory. Each
-//! connection is limited to a share of the budget.
+//! connection is limited to a share of the budget. A read whose response does not fit waits its turn.
 //!
 //! A response is written in chunks, and each written chunk shows that the client is still reading. hyper does not poll
 //! a body while the HTTP/2 window is closed, so the enclosing task acts as a watchdog. If a client reads nothing of a
@@ -15,17 +15,20 @@ mod client;
 mod streamed;
 #[cfg(test)]
 mod tests;
+mod turn;
 mod watchdog;
 mod watches;
 
 pub use body::ResponseBody;
 pub use capacity::ResponseKind;
-pub(crate) use capacity::{POLL_INTERVAL, ResponseCapacity, wait_for_capacity};
+pub(crate) use capacity::{ResponseCapacity, wait_for_capacity};
 pub(crate) use client::stall_deadline;
 pub use client::{ClientResponses, OpenRequest};
 pub(crate) use streamed::{Charge, Recipient, StreamBudget};
+pub(crate) use turn::{Charged, Turn};
 pub use watchdog::{StreamExecutor, Watchdog};
 pub use watches::WatchBudget;
+pub(crate) use watches::{MessageSize, WatchCapacity};
 
 use mareedb_api::{ApiError, ErrorCode};
 

@@ -19,8 +19,8 @@ use tokio::time::{Instant, timeout};
 
 const SOON: Duration = Duration::from_millis(20);
 const LATER: Duration = Duration::from_secs(60);
-/// Several full chunks and a short final one.
-const BYTES: usize = 3 * CHUNK_BYTES + 100;
+/// Several full chunks and a short final one, which together are not a small response.
+const BYTES: usize = 5 * CHUNK_BYTES + 100;
 
 fn body(bytes: usize) -> Body {
     Body::from(vec![7; bytes])
@@ -137,7 +137,7 @@ fn large_unread_responses_leave_capacity_for_small_ones() {
 }
 
 #[test]
-fn a_connection_exceeds_its_share_only_for_a_single_response() {
+fn a_connection_exceeds_its_share_only_for_small_responses_or_a_single_one() {
     let budget = ByteBudget::new(8 * SHARES * (BYTES + OVERHEAD_BYTES));
     let watchdogs = [Watchdog::new(LATER), Watchdog::new(LATER)];
     let with_capacity = |at: usize, bytes, kind| {
@@ -146,8 +146,10 @@ fn a_connection_exceeds_its_share_only_for_a_single_response() {
     };
     let mut share: Vec<_> = std::iter::from_fn(|| with_capacity(0, BYTES, ResponseKind::Read)).take(100).collect();
     assert_eq!(share.len(), 8);
-    assert!(with_capacity(0, 1, ResponseKind::Read).is_none());
-    assert!(with_capacity(0, 1, ResponseKind::Status).is_none());
+    let small: Vec<_> = std::iter::from_fn(|| with_capacity(0, 1, ResponseKind::Read)).take(1_000).collect();
+    assert_eq!(small.len(), 4 * (BYTES + OVERHEAD_BYTES) / (1 + OVERHEAD_BYTES), "small ones may add half");
+    assert!(with_capacity(0, 1, ResponseKind::Status).is_some());
+    drop(small);
     assert!(with_capacity(0, BYTES, ResponseKind::Written).is_some());
     assert!(with_capacity(1, BYTES, ResponseKind::Read).is_some());
     share.pop();
@@ -219,9 +221,8 @@ async fn no_other_response_can_take_the_capacity_for_which_a_page_has_waited() {
 #[test]
 fn the_capacity_of_a_page_grows_within_the_share_of_its_connection() {
     let budget = ByteBudget::new(4 * SHARES * BYTES);
-    let grown_to = |bytes| ResponseKind::Read.reserve_for_client(&budget, BYTES).unwrap().grown_to(bytes);
-    assert!(grown_to(3 * BYTES).is_some_and(|capacity| capacity.bytes > 3 * BYTES));
-    assert!(grown_to(5 * BYTES).is_none());
+    let grows_to = |bytes| ResponseKind::Read.reserve_for_client(&budget, BYTES).unwrap().cover(bytes);
+    assert!(grows_to(3 * BYTES) && !grows_to(5 * BYTES));
     assert!(budget.reserve(budget.max(), budget.max()), "all capacity should have been released");
 }
 
@@ -380,8 +381,27 @@ async fn a_stalled_etcd_stream_loses_its_connection_and_is_not_reset() {
             pending::<()>().await;
         });
         stalled.await.unwrap();
-        assert_eq!(budget.has_capacity(if is_memory_short { 10 * BYTES } else { 1 }), !is_memory_short);
+        if is_memory_short {
+            budget.evict_stalled();
+        }
         timeout(LATER, watchdog.unread_response()).await.unwrap();
         assert!(poll!(&mut reset).is_pending());
     }
+}
+
+#[tokio::test]
+async fn a_watch_message_keeps_its_reservation_and_returns_the_excess() {
+    let (watchdog, budget) = (Watchdog::new(LATER), WatchBudget::new(6 * BYTES));
+    let size = MessageSize { bytes: BYTES, expansion: MessageSize::BINARY };
+    let served = watchdog.serve(async {
+        let mut watch = ResponseBody::for_watch(pages(&[BYTES]), &budget).unwrap();
+        budget.reserve_in_turn(size).await.pass_to_next_frame();
+        // Without its reservation, the message would end the stream.
+        budget.bytes.ledger.add(100 * BYTES);
+        let held = chunk(&mut watch).await;
+        assert_eq!(budget.bytes.ledger.reserved(), 101 * BYTES + OVERHEAD_BYTES);
+        drop((held, watch));
+    });
+    served.await.unwrap();
+    assert_eq!(budget.bytes.ledger.reserved(), 100 * BYTES);
 }

@@ -79,7 +79,7 @@ impl Watchdog {
     /// Serves the connection. Returns `None` if the client stalls on a response whose stream cannot be reset on its
     /// own.
     pub async fn serve<F: Future>(&self, work: F) -> Option<F::Output> {
-        let client = Client { connection: self.connection.clone(), stream: None };
+        let client = Client::connection(self.connection.clone());
         tokio::pin!(work);
         let served = poll_unless_stalled(self.limit, |context| work.as_mut().poll(context));
         CLIENT.scope(client, served).await

@@ -3,16 +3,22 @@
 //! Watches have their own budget, so they never compete with other responses. A watch produces its next message only
 //! when most of the previous ones are written. If there is no memory for a message, watches whose clients have stopped
 //! reading are evicted. Those clients resume from their last event.
+//!
+//! **Invariant.** WATCH-9: a watch reserves the memory for its events before it encodes them, and waits its turn if
+//! there is none. A stream waits for one message at a time, and holds no other reservation meanwhile.
 
-use super::client::Connection;
-use crate::limits::byte_budget::ByteBudget;
+use super::capacity::resized;
+use super::client::{CLIENT, Connection};
+use crate::limits::byte_budget::{ByteBudget, OVERHEAD_BYTES};
 use futures::task::AtomicWaker;
+use mareedb_planted::planted;
 use parking_lot::Mutex;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// A watch with this many unwritten bytes waits before producing another message.
 const BACKLOG_BYTES_MAX: usize = 32 << 10;
@@ -20,6 +26,8 @@ const BACKLOG_BYTES_MAX: usize = 32 << 10;
 pub(super) const STALL_LIMIT: Duration = Duration::from_secs(1);
 /// The same limit for a watch whose eviction also interrupts the other calls of its connection.
 const SHARED_STALL_LIMIT: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
+/// The interval at which a waiting watch looks for such clients.
+const EVICTION_INTERVAL: Duration = Duration::from_millis(50);
 /// Pairs of a maximum message size and the sixths of the budget that such messages may fill. Large messages leave
 /// capacity for smaller ones.
 const SHARES: [(usize, usize); 3] = [(16 << 10, 6), (128 << 10, 5), (usize::MAX, 4)];
@@ -104,6 +112,60 @@ impl Backlog {
     }
 }
 
+/// The size of a message that has yet to be encoded.
+#[derive(Clone, Copy)]
+pub(crate) struct MessageSize {
+    /// The size of its keys and values.
+    pub(crate) bytes: usize,
+    /// The most that encoding multiplies this size by.
+    pub(crate) expansion: usize,
+}
+
+impl MessageSize {
+    /// The expansion of protobuf, and of JSON with base64.
+    pub(crate) const BINARY: usize = 2;
+    /// The expansion of JSON with text, in which a control character takes six bytes.
+    pub(crate) const TEXT: usize = 6;
+
+    fn reserved_bytes(self) -> usize {
+        planted!(WatchMemoryUnreserved => return 0);
+        self.bytes.saturating_mul(self.expansion).saturating_add(OVERHEAD_BYTES)
+    }
+}
+
+/// Capacity reserved for a watch message, released on drop.
+pub(crate) struct WatchCapacity {
+    budget: Arc<ByteBudget>,
+    bytes: usize,
+}
+
+impl WatchCapacity {
+    /// Adds the capacity of another message in the same frame.
+    pub(crate) fn join(mut self, other: Option<WatchCapacity>) -> WatchCapacity {
+        self.bytes += other.map_or(0, |mut other| std::mem::take(&mut other.bytes));
+        self
+    }
+
+    /// Leaves the capacity to the frame that this task's response body yields next.
+    pub(crate) fn pass_to_next_frame(self) {
+        let _ = CLIENT.try_with(|client| client.next_message.set(Some(self)));
+    }
+
+    /// Adjusts the capacity to an encoded frame, and returns the number of bytes that the caller must release.
+    pub(super) fn into_bytes(mut self, frame_bytes: usize) -> usize {
+        let held = std::mem::take(&mut self.bytes);
+        let bytes = resized(held, frame_bytes);
+        self.budget.ledger.resize(held, bytes);
+        bytes
+    }
+}
+
+impl Drop for WatchCapacity {
+    fn drop(&mut self) {
+        self.budget.ledger.release(self.bytes);
+    }
+}
+
 /// The byte budget shared by all watches on a node.
 pub struct WatchBudget {
     pub(super) bytes: Arc<ByteBudget>,
@@ -141,48 +203,42 @@ impl WatchBudget {
         !self.bytes.is_full(self.bytes.max() / 4 * 3)
     }
 
-    /// Returns whether a message with `bytes` of keys and values fits, and evicts stalled watches if it does not.
-    pub(crate) fn has_capacity(&self, bytes: usize) -> bool {
-        let fits = self.fits(bytes);
-        if !fits {
-            self.evict_stalled();
-        }
-        fits
+    /// Returns the total up to which a message may fill the budget.
+    fn limit(&self, size: MessageSize) -> usize {
+        let sixths = SHARES.iter().find(|(bytes, _)| size.bytes <= *bytes).map_or(0, |(_, sixths)| *sixths);
+        self.bytes.max() / 6 * sixths
     }
 
-    /// Returns whether a message with `bytes` of keys and values fits. It reserves nothing, because even a brief
-    /// reservation would make the budget appear full to other threads.
-    pub(crate) fn fits(&self, bytes: usize) -> bool {
-        let sixths = SHARES.iter().find(|(size, _)| bytes <= *size).map_or(0, |(_, sixths)| *sixths);
-        let left_free = self.bytes.max() - self.bytes.max() / 6 * sixths;
-        // JSON encoding may double the size.
-        !self.bytes.is_full(bytes.saturating_mul(2).saturating_add(left_free))
+    /// Extends `capacity` to a message. Returns `false` if it would have to wait for that.
+    pub(crate) fn cover(&self, capacity: &mut Option<WatchCapacity>, size: MessageSize) -> bool {
+        let missing = size.reserved_bytes().saturating_sub(capacity.as_ref().map_or(0, |held| held.bytes));
+        let is_covered = missing == 0 || self.bytes.ledger.try_reserve(missing, self.limit(size));
+        if is_covered {
+            capacity.get_or_insert_with(|| WatchCapacity { budget: self.bytes.clone(), bytes: 0 }).bytes += missing;
+        }
+        is_covered
+    }
+
+    /// Waits for the capacity of a message, and evicts stalled watches meanwhile.
+    pub(crate) async fn reserve_in_turn(&self, size: MessageSize) -> WatchCapacity {
+        let bytes = size.reserved_bytes();
+        let mut turn = pin!(self.bytes.ledger.reserve_in_turn(bytes, self.limit(size)));
+        loop {
+            if let Ok(claim) = timeout(EVICTION_INTERVAL, &mut turn).await {
+                claim.keep();
+                return WatchCapacity { budget: self.bytes.clone(), bytes };
+            }
+            self.evict_stalled();
+        }
     }
 
     /// Evicts the watches whose clients have stopped reading, unless that has just been done.
-    pub(crate) fn evict_stalled(&self) {
+    pub(super) fn evict_stalled(&self) {
         let Some(mut next_eviction) = self.next_eviction.try_lock() else { return };
         let now = Instant::now();
         if now >= *next_eviction {
-            *next_eviction = now + super::POLL_INTERVAL;
+            *next_eviction = now + EVICTION_INTERVAL;
             self.backlogs.lock().iter().filter_map(Weak::upgrade).for_each(|backlog| backlog.evict_if_stalled(now));
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn checks_for_capacity_on_several_threads_do_not_affect_each_other() {
-        let budget = WatchBudget::new(6 << 20);
-        let largest = ((4 << 20) - crate::limits::byte_budget::OVERHEAD_BYTES) / 2;
-        assert!(!budget.has_capacity(largest + 1));
-        std::thread::scope(|scope| {
-            for _ in 0..2 {
-                scope.spawn(|| assert!((0..100_000).all(|_| budget.has_capacity(largest))));
-            }
-        });
     }
 }

@@ -4,6 +4,7 @@ use super::headers::{Head, Method};
 use crate::auth::{Caller, Client, Credential};
 use crate::etcd::{EtcdApi, UnaryBody};
 use crate::grpc::PREFIX_BYTES;
+use crate::limits::responses::Charged;
 use crate::pipeline::{Operation, deadline, operation};
 use crate::service::etcd::EtcdError;
 use crate::service::kv::KvService;
@@ -16,7 +17,7 @@ use tonic::Status;
 
 /// The response to a successful call.
 pub(super) enum Response {
-    Kv(KvResponse),
+    Kv(Charged<KvResponse>),
     Etcd(UnaryBody),
 }
 
@@ -116,7 +117,7 @@ async fn execute_kv(
     method: Method,
     timeout_ms: Option<u64>,
     mut body: Bytes,
-) -> Result<KvResponse, ApiError> {
+) -> Result<Charged<KvResponse>, ApiError> {
     let next_message = |body: &mut Bytes| {
         take_message(body, kv.router.body_bytes_max()).map_err(|error| match error {
             MessageError::TooLarge => kv.router.too_large("message"),
@@ -126,23 +127,22 @@ async fn execute_kv(
     let code = |error: &ApiError| error.code.as_str();
     let label = method.operation().label();
     macro_rules! carry_out {
-        ($request:ty, $answer:path, $call:ident) => {{
+        ($request:ty, $call:ident) => {{
             let mut request: $request = crate::limits::decoding::REQUEST_LIMIT.decode(next_message(&mut body)?)?;
             // Like tonic, this ignores further messages only if they are valid.
             while !body.is_empty() {
                 let _: $request = crate::limits::decoding::REQUEST_LIMIT.decode(next_message(&mut body)?)?;
             }
             deadline::fill_timeout(&kv.router, timeout_ms, &mut request.timeout_ms);
-            let response = kv.router.metrics.measure(label, kv.$call(&caller, request), code).await;
-            response.map($answer)
+            kv.router.metrics.measure(label, kv.$call(&caller, request), code).await?
         }};
     }
-    match method {
-        Method::Put => carry_out!(v1::PutRequest, KvResponse::Put, put),
-        Method::Get => carry_out!(v1::GetRequest, KvResponse::Get, get),
-        Method::Delete => carry_out!(v1::DeleteRequest, KvResponse::Delete, delete),
-        Method::Txn => carry_out!(v1::TxnRequest, KvResponse::Txn, txn),
-    }
+    Ok(match method {
+        Method::Put => Charged(KvResponse::Put(carry_out!(v1::PutRequest, put)), None),
+        Method::Get => carry_out!(v1::GetRequest, get_in_turn).map(KvResponse::Get),
+        Method::Delete => Charged(KvResponse::Delete(carry_out!(v1::DeleteRequest, delete)), None),
+        Method::Txn => carry_out!(v1::TxnRequest, txn_in_turn).map(KvResponse::Txn),
+    })
 }
 
 /// The reason why no message could be read from a request body.

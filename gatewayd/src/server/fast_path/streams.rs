@@ -6,6 +6,7 @@ use super::connection::{Event, Violation};
 use super::headers::{self, Head};
 use crate::etcd::UnaryBody;
 use crate::grpc::PREFIX_BYTES;
+use crate::limits::responses::Charged;
 use crate::limits::{byte_budget, responses};
 use crate::pipeline::{self, Admitted, Rejection};
 use axum::body::Body;
@@ -157,9 +158,10 @@ impl ClientSocket {
     pub(super) fn respond(&mut self, stream: u32, response: Result<Response, Status>) {
         self.rapid_resets = self.rapid_resets.saturating_sub(1);
         let capacity = match response {
-            Ok(Response::Kv(response)) => {
+            Ok(Response::Kv(Charged(response, reserved))) => {
                 let (kind, len) = (response.method().operation().response, response.len());
-                let Some(capacity) = self.responses.reserve(kind, &self.kv.router.response_bytes, len) else {
+                let reserve = || self.responses.reserve(kind, &self.kv.router.response_bytes, len);
+                let Some(capacity) = reserved.map(|capacity| capacity.resized(len)).or_else(reserve) else {
                     return self.connection.finish(stream, &error_headers(&responses::no_capacity().to_status()));
                 };
                 self.connection.respond(stream, len, |out| response.encode(out));

@@ -142,7 +142,7 @@ async fn frames_that_are_held_for_a_window_are_charged_to_the_response_budget() 
         let budget = &node.router.response_bytes;
         let (mut socket, _client, mut hyper) = connect(node.services.kv.clone(), 1 << 20).await;
         let _sender = in_memory(&mut socket);
-        assert!(budget.reserve(if is_exhausted { budget.max() } else { 0 }, budget.max()));
+        assert!(budget.reserve(if is_exhausted { 2 * budget.max() } else { 0 }, usize::MAX));
         let data = hyper_data();
         let mut write_and_poll = || {
             let is_written = hyper.write_all(&data).now_or_never().is_some();

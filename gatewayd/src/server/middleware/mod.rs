@@ -10,7 +10,7 @@ use crate::grpc::decompression::{Encoding, Inflated};
 use crate::limits::byte_budget::{Metered, RequestCapacity};
 use crate::limits::memory::Budgets;
 use crate::limits::pauses::{self, ConnectedAt};
-use crate::limits::responses::{self, OpenRequest, ResponseBody, ResponseKind};
+use crate::limits::responses::{self, OpenRequest, ResponseBody, ResponseCapacity, ResponseKind};
 use crate::pipeline::{self, GRPC_PATHS, Operation, Protocol, Rejection, RequestAuth, operation};
 use crate::rest::{self, RestApi};
 use crate::router::Router;
@@ -256,18 +256,19 @@ fn holding(body: impl ReceivedBody, guard: impl Send + 'static) -> Body {
     }))
 }
 
-/// Reserves capacity for a response, or replaces it with an error. The request was already counted in the metrics when
-/// it was executed.
+/// Reserves capacity for a response unless its handler has done so, or replaces it with an error. The request was
+/// already counted in the metrics when it was executed.
 fn with_capacity(
     router: &Router,
     response: Response<Body>,
     protocol: Protocol,
     kind: ResponseKind,
 ) -> Response<ResponseBody> {
-    let (head, body) = response.into_parts();
-    let body = match kind {
-        ResponseKind::Watch => ResponseBody::for_watch(body, &router.watch_bytes),
-        _ => ResponseBody::with_capacity(body, &router.response_bytes, kind),
+    let (mut head, body) = response.into_parts();
+    let body = match ResponseCapacity::take_from(&mut head.extensions) {
+        Some(capacity) => Some(ResponseBody::reserved(body, capacity)),
+        None if kind == ResponseKind::Watch => ResponseBody::for_watch(body, &router.watch_bytes),
+        None => ResponseBody::with_capacity(body, &router.response_bytes, kind),
     };
     match body {
         Some(body) => Response::from_parts(head, body),
@@ -342,23 +343,23 @@ mod tests {
     use mareedb_config::Config;
 
     #[test]
-    fn single_key_read_needs_no_capacity_for_the_largest_response() {
+    fn a_full_budget_rejects_only_reads_that_have_reserved_nothing() {
         let router = TestNode::new(Config::default()).router;
         let max = router.response_bytes.max();
-        assert!(!router.is_response_budget_full());
-        assert!(router.response_bytes.reserve(max - router.body_bytes_max(), max));
-        assert!(router.is_response_budget_full());
+        let reserved = ResponseKind::Read.reserve_for_client(&router.response_bytes, 1).unwrap();
+        assert!(router.response_bytes.reserve(max, usize::MAX));
         let client = Client::local(Transport::Plain);
         let operations = [operation::GET, operation::RANGE, operation::TXN, operation::PUT];
-        let admitted = operations.map(|operation| pipeline::admit(&router, &client, &operation, false).is_ok());
-        assert_eq!(admitted, [true, false, false, true]);
+        assert!(operations.iter().all(|operation| pipeline::admit(&router, &client, operation, false).is_ok()));
         let response = || Response::new(Body::from("v"));
-        assert!(router.response_bytes.reserve(router.body_bytes_max(), max));
         let status = |kind| with_capacity(&router, response(), Protocol::Rest, kind).status();
         assert_eq!(status(ResponseKind::Read), StatusCode::OK);
-        assert!(router.response_bytes.reserve(max, max.saturating_mul(2)));
+        assert!(router.response_bytes.reserve(max, usize::MAX));
         assert_eq!(status(ResponseKind::Read), StatusCode::TOO_MANY_REQUESTS);
         assert_eq!(status(ResponseKind::Written), StatusCode::OK);
+        let mut charged = response();
+        reserved.pass_to_body(charged.extensions_mut());
+        assert_eq!(with_capacity(&router, charged, Protocol::Rest, ResponseKind::Read).status(), StatusCode::OK);
         assert_eq!(router.response_bytes.rejections(), 1);
     }
 }

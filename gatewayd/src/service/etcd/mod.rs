@@ -24,7 +24,7 @@ mod watch;
 pub(crate) use error::EtcdError;
 pub(crate) use kv::Delivery;
 pub(crate) use read::{Elements, ListPart, Listed, Lists};
-pub(crate) use watch::Part;
+pub(crate) use watch::{EVENTS_FIELD, Part, WatchReply};
 
 use crate::auth::Caller;
 use crate::limits::admission::{Kind, Slot};

@@ -3,6 +3,7 @@
 mod condition;
 pub(crate) mod convert;
 mod history;
+mod in_turn;
 mod range;
 mod signature;
 mod ttl;
@@ -338,8 +339,8 @@ mod tests {
             assert_eq!(result.unwrap_err().code, ErrorCode::KeyTooLarge);
         }
         // The range request accepts the bound, and fails only because no group is known yet.
-        let request = v1::RangeRequest { start: next, timeout_ms: 1, ..v1::RangeRequest::default() };
-        let page = KvService::new(router).page(Caller::internal(), &request, 1).await;
+        let (request, deadline) = (v1::RangeRequest { start: next, ..Default::default() }, router.deadline(1).unwrap());
+        let page = KvService::new(router).page_with_deadline(Caller::internal(), &request, 1, deadline).await;
         assert_eq!(page.err().map(|error| error.code), Some(ErrorCode::NotReady));
     }
 

@@ -29,6 +29,8 @@ pub struct Page {
     pub next: Option<Bytes>,
     /// An upper bound on the staleness of a non-linearizable page, if known.
     pub age_ms: Option<u64>,
+    /// Whether the page ends because of its size, rather than at its item limit or the end of the range.
+    pub(super) is_full: bool,
 }
 
 impl Page {
@@ -99,21 +101,27 @@ fn next_after(last: &Item, order: Order) -> Bytes {
 }
 
 impl KvService {
-    /// Reads one page of a range, with at most `limit` items.
-    ///
-    /// # Errors
-    /// See docs/errors.md.
-    pub async fn page(&self, caller: &Caller, request: &v1::RangeRequest, limit: u32) -> Result<Page, ApiError> {
-        let deadline = self.router.deadline(request.timeout_ms)?;
-        self.page_with_deadline(caller, request, limit, deadline).await
-    }
-
-    /// Reads a page like [`Self::page`], but with an explicit deadline.
+    /// Reads one page of a range, with at most `limit` items. It reserves no memory, unlike [`Self::page_in_turn`].
     pub(crate) async fn page_with_deadline(
         &self,
         caller: &Caller,
         request: &v1::RangeRequest,
         limit: u32,
+        deadline: Instant,
+    ) -> Result<Page, ApiError> {
+        self.read_page(caller, request, (limit, self.page_bytes_max()), deadline).await
+    }
+
+    pub(super) fn page_bytes_max(&self) -> u32 {
+        u32::try_from(self.router.config.limits.page_bytes_max).unwrap_or(u32::MAX)
+    }
+
+    /// Reads a page with at most `limit` items, which together have at most `max_bytes` unless there is only one.
+    pub(super) async fn read_page(
+        &self,
+        caller: &Caller,
+        request: &v1::RangeRequest,
+        (limit, max_bytes): (u32, u32),
         deadline: Instant,
     ) -> Result<Page, ApiError> {
         let at = format_args!("the range");
@@ -124,7 +132,6 @@ impl KvService {
         }
         check_bounds(at, &start, &end, BOUND_BYTES_MAX)?;
         let freshness = freshness(request.consistency, request.max_staleness_ms)?;
-        let max_bytes = u32::try_from(self.router.config.limits.page_bytes_max).unwrap_or(u32::MAX);
         let revision = self.revision_for(caller, request.revision, request.at_unix_ms, deadline).await?;
         let query = if order == Order::Key {
             Query::Range { start: start.clone(), end, limit, max_bytes, revision, keys_only }
@@ -153,6 +160,7 @@ impl KvService {
         }
         let last = response.items.last().filter(|_| response.more);
         Ok(Page {
+            is_full: response.more && response.items.len() < limit as usize,
             next_revision: if is_mixed && revision.is_none() { 0 } else { response.revision.0 },
             next: last.map(|last| next_after(last, order)),
             items: response.items.into_iter().map(to_item).collect(),
@@ -166,20 +174,23 @@ impl KvService {
     /// # Errors
     /// See docs/errors.md.
     pub async fn count(&self, caller: &Caller, mut request: v1::RangeRequest) -> Result<v1::CountResponse, ApiError> {
-        let deadline = self.router.deadline(request.timeout_ms)?;
+        let mut turn = self.router.turn(request.timeout_ms)?;
+        let deadline = turn.deadline();
         (request.keys_only, request.order, request.after) = (true, v1::Order::Key.into(), None);
         let (mut count, mut mixed_revisions, mut first) = (0, false, None);
         loop {
-            let page = self.page_with_deadline(caller, &request, self.router.page_items(0), deadline).await.map_err(
-                |error| match count {
-                    1.. if Instant::now() >= deadline => ApiError::new(
-                        error.code,
-                        format!("the count timed out after {count} keys, before the end of the range"),
-                    )
-                    .with_remedy("Increase timeout_ms, or count a smaller range."),
-                    _ => error,
-                },
-            )?;
+            let page =
+                self.page_in_turn(caller, &request, self.router.page_items(0), &mut turn).await.map_err(|error| {
+                    match count {
+                        1.. if Instant::now() >= deadline => ApiError::new(
+                            error.code,
+                            format!("the count timed out after {count} keys, before the end of the range"),
+                        )
+                        .with_remedy("Increase timeout_ms, or count a smaller range."),
+                        _ => error,
+                    }
+                })?;
+            turn.release();
             count += page.items.len() as u64;
             mixed_revisions |= page.is_mixed();
             let (revision, age_ms) = *first.get_or_insert((page.revision, page.age_ms));

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 /// Whether an operation is a historical read. History is immutable, so this node serves such reads outside the log.
-fn is_historical_read(op: &v1::Op) -> bool {
+pub(super) fn is_historical_read(op: &v1::Op) -> bool {
     match &op.op {
         Some(v1::op::Op::Get(get)) => get.revision != 0 || get.at_unix_ms != 0,
         Some(v1::op::Op::Range(range)) => range.revision != 0 || range.at_unix_ms != 0,

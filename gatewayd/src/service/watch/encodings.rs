@@ -38,10 +38,9 @@ impl Format {
 
 /// Everything that determines the bytes of a change in a message.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Variant {
-    format: Format,
-    values: bool,
-    previous: bool,
+pub(crate) enum Variant {
+    Native { format: Format, values: bool, previous: bool },
+    Etcd { is_json: bool, previous: bool },
 }
 
 /// A change with all the data that any of its watches has requested. [`WatchSpec::project`] returns one watch's part.
@@ -58,7 +57,7 @@ struct Encoded {
 }
 
 impl SharedChange {
-    pub(super) fn all(changes: Vec<Change>) -> Vec<Arc<SharedChange>> {
+    pub(crate) fn all(changes: Vec<Change>) -> Vec<Arc<SharedChange>> {
         changes.into_iter().map(|change| Arc::new(SharedChange { change, encoded: Mutex::default() })).collect()
     }
 }
@@ -79,7 +78,7 @@ struct Entry {
 }
 
 /// Stores encodings with their changes, and discards the oldest ones to stay within a part of the feeds' budget.
-pub(super) struct Encodings {
+pub(crate) struct Encodings {
     budget: Arc<BufferBudget>,
     /// The entries from oldest to newest, and their total size. This is never locked together with a change.
     entries: Mutex<(VecDeque<Entry>, usize)>,
@@ -98,7 +97,18 @@ impl Encodings {
         format: Format,
         out: &mut Vec<u8>,
     ) -> Result<(), TextError> {
-        let variant = Variant { format, values: spec.values, previous: spec.previous };
+        let variant = Variant::Native { format, values: spec.values, previous: spec.previous };
+        self.append_variant(change, variant, out, |out| format.append(to_change(spec.project(change)), out))
+    }
+
+    /// Appends a variant of a change to `out`. `encode` does that unless the result is stored.
+    pub(crate) fn append_variant<E>(
+        &self,
+        change: &Arc<SharedChange>,
+        variant: Variant,
+        out: &mut Vec<u8>,
+        encode: impl FnOnce(&mut Vec<u8>) -> Result<(), E>,
+    ) -> Result<(), E> {
         // The lock is held while encoding, because another thread would only repeat that work.
         let mut encoded = change.encoded.lock();
         if let Some((_, bytes)) = encoded.variants.iter().find(|(stored, _)| *stored == variant) {
@@ -106,7 +116,7 @@ impl Encodings {
             return Ok(());
         }
         let start = out.len();
-        format.append(to_change(spec.project(change)), out)?;
+        encode(out)?;
         let bytes = out.len() - start + OVERHEAD_BYTES;
         if std::mem::replace(&mut encoded.was_needed, true) && bytes <= self.budget.encoded_bytes_max() {
             encoded.variants.reserve_exact(1);

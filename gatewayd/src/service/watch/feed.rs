@@ -12,7 +12,6 @@ use super::space::KeySpace;
 use super::subscription::UNBOUNDED;
 use super::watchers::{WatchSpec, Watchers};
 use crate::auth::ReadConsistency;
-use crate::limits::responses::POLL_INTERVAL;
 use crate::limits::shutdown::Phase;
 use crate::router::{Router, about_to_stop, local_query_error};
 use bytes::Bytes;
@@ -60,7 +59,7 @@ pub(crate) struct Feeds {
     pub(super) catch_up: CatchUpQueue,
     pub(super) sources: Mutex<Sources>,
     pub(super) idle: IdlePartitions,
-    pub(super) encodings: Encodings,
+    pub(crate) encodings: Encodings,
     item_reads: Semaphore,
     buffers: Arc<BufferBudget>,
 }
@@ -105,13 +104,6 @@ impl Feeds {
             idle,
             item_reads: Semaphore::new(ITEM_READS_MAX),
         })
-    }
-
-    /// Waits until the watch budget has capacity for a message with `bytes` of keys and values.
-    pub(crate) async fn wait_for_capacity(&self, bytes: usize) {
-        while !self.router.watch_bytes.has_capacity(bytes) {
-            sleep(POLL_INTERVAL).await;
-        }
     }
 
     /// Returns the number of open watches in all key spaces.

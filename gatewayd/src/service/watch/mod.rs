@@ -17,13 +17,14 @@ mod subscription;
 mod tests;
 mod watchers;
 
-pub(crate) use encodings::{Format, SharedChange};
+pub(crate) use encodings::{Format, SharedChange, Variant};
 pub(crate) use feed::Feeds;
 pub(crate) use limits::Reservation;
 pub(crate) use subscription::{Batch, Subscription, UNBOUNDED};
 pub(crate) use watchers::WatchSpec;
 
 use crate::auth::{Caller, ReadConsistency};
+use crate::limits::responses::{MessageSize, WatchCapacity};
 use crate::router::{KeyRequest, Router};
 use crate::service::kv::{KvService, key_range};
 use bytes::Bytes;
@@ -136,6 +137,8 @@ pub(crate) struct Message {
     pub(crate) more: bool,
     pub(crate) stale: bool,
     pub(crate) cluster_id: String,
+    /// The memory for encoding the changes, which the frame that holds them must take over.
+    pub(crate) capacity: Option<WatchCapacity>,
 }
 
 /// An open watch. Dropping it cancels the watch.
@@ -290,6 +293,11 @@ impl Watch {
         })
     }
 
+    /// Makes the watch reserve enough memory to send its keys and values as JSON text.
+    pub(crate) fn reserve_for_text(&mut self) {
+        self.subscription.expansion = MessageSize::TEXT;
+    }
+
     /// Waits for the next message. No message follows an error.
     pub(crate) async fn next(&mut self) -> Result<Message, ApiError> {
         if let Some(from) = self.first.take() {
@@ -299,7 +307,7 @@ impl Watch {
         }
         let progress_at = Instant::now() + self.progress;
         loop {
-            let Batch { changes, cursor } = self.subscription.read(UNBOUNDED, None).map_err(with_remedy)?;
+            let Batch { changes, cursor, capacity } = self.subscription.read(UNBOUNDED).map_err(with_remedy)?;
             let stalls_at = self.subscription.stalls_at();
             let is_stale = self.subscription.is_stale() || stalls_at.is_some_and(|at| at <= Instant::now());
             self.subscription.follow_split(&cursor)?;
@@ -315,7 +323,7 @@ impl Watch {
                     .await?;
             }
             if has_message {
-                return Ok(self.message(changes, &cursor, is_stale));
+                return Ok(Message { capacity, ..self.message(changes, &cursor, is_stale) });
             }
             if let Some(at) = stalls_at.filter(|at| !is_stale && *at < self.timer.deadline()) {
                 self.timer.as_mut().reset(at);
@@ -349,6 +357,7 @@ impl Watch {
             changes,
             stale: is_stale,
             cluster_id: String::new(),
+            capacity: None,
         }
     }
 }

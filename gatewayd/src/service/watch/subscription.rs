@@ -7,12 +7,13 @@ use super::encodings::SharedChange;
 use super::feed::{Feed, Feeds, RETRY_DELAY, STALE_AFTER};
 use super::limits::Reservation;
 use super::watchers::{Next, WatchSpec};
-use crate::limits::responses::POLL_INTERVAL;
+use crate::limits::responses::{MessageSize, WatchCapacity};
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture};
 use mareedb_api::ApiError;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::local_query::{Change, Position};
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
@@ -31,12 +32,20 @@ pub(crate) struct Batch {
     pub(crate) changes: Vec<Arc<SharedChange>>,
     /// The position up to which all changes have been returned.
     pub(crate) cursor: Position,
+    /// The memory for encoding the changes (WATCH-9).
+    pub(crate) capacity: Option<WatchCapacity>,
 }
 
 impl Batch {
-    fn empty(cursor: Position) -> Batch {
-        Batch { changes: Vec::new(), cursor }
+    fn new(changes: Vec<Arc<SharedChange>>, cursor: Position) -> Batch {
+        Batch { changes, cursor, capacity: None }
     }
+}
+
+/// What a subscription has waited for.
+enum Awaited {
+    Page(Page),
+    Capacity(WatchCapacity),
 }
 
 /// A watch that is registered with a feed until it is dropped.
@@ -46,8 +55,14 @@ pub(crate) struct Subscription {
     id: u64,
     spec: Arc<WatchSpec>,
     waker: Waker,
-    /// The catch-up read in progress, or a wait for capacity, which yields no page.
-    pending: Option<BoxFuture<'static, Result<Option<Page>, ApiError>>>,
+    /// The catch-up read or the wait for capacity that is in progress.
+    pending: Option<BoxFuture<'static, Result<Awaited, ApiError>>>,
+    /// The capacity for the next batch.
+    capacity: Option<WatchCapacity>,
+    /// Whether the next batch has had to wait for its capacity.
+    is_queued: bool,
+    /// See [`MessageSize::expansion`].
+    pub(super) expansion: usize,
     /// The time since which every read has had to wait for `pending`.
     waiting_since: Option<Instant>,
     /// The size of the next catch-up page, as a multiple of [`MESSAGE_BYTES_TARGET`]. A read costs as much as dozens of
@@ -84,16 +99,28 @@ impl Subscription {
     ) -> Result<Subscription, ApiError> {
         let spec = Arc::new(spec);
         let (feed, id) = reservation.feeds.add(spec.clone(), from, waker.clone(), (newest, age))?;
-        Ok(Subscription { reservation, feed, id, spec, waker, pending: None, waiting_since: None, page_scale: 1 })
+        Ok(Subscription {
+            reservation,
+            feed,
+            id,
+            spec,
+            waker,
+            pending: None,
+            capacity: None,
+            is_queued: false,
+            expansion: MessageSize::BINARY,
+            waiting_since: None,
+            page_scale: 1,
+        })
     }
 
     pub(super) fn spec(&self) -> &WatchSpec {
         &self.spec
     }
 
-    /// Copies a change of a [`Batch`], omitting the data that this watch did not request.
-    pub(crate) fn project(&self, change: &SharedChange) -> Change {
-        self.spec.project(change)
+    /// Returns whether the watch has requested previous items.
+    pub(crate) fn wants_previous(&self) -> bool {
+        self.spec.previous
     }
 
     /// Returns whether this node may be out of date.
@@ -125,26 +152,60 @@ impl Subscription {
         }
     }
 
-    /// Returns the changes up to `until` that are available now. `slots` limits the catch-up pages that several
-    /// subscriptions hold together.
-    pub(crate) fn read(&mut self, until: Revision, slots: Option<&Arc<Semaphore>>) -> Result<Batch, ApiError> {
-        let batch = loop {
-            let batch = match self.pending.as_mut().map(|it| it.poll_unpin(&mut Context::from_waker(&self.waker))) {
+    /// Returns the changes up to `until` that are available now.
+    pub(super) fn read(&mut self, until: Revision) -> Result<Batch, ApiError> {
+        self.read_with(until, None, None)
+    }
+
+    /// Reads like [`Self::read`] for one of several subscriptions of a stream, whose catch-up pages `slots` limits.
+    ///
+    /// WATCH-9: if the changes have to wait for capacity, the whole stream waits. It could otherwise wait for one
+    /// subscription's capacity while it holds that of another.
+    pub(crate) async fn read_in_turn(&mut self, until: Revision, slots: &Arc<Semaphore>) -> Result<Batch, ApiError> {
+        let batch = self.read_with(until, Some(slots), None)?;
+        if !self.is_queued {
+            return Ok(batch);
+        }
+        // The slots are ignored, because the other subscriptions cannot release theirs meanwhile.
+        poll_fn(|context| match self.read_with(until, None, Some(context.waker())) {
+            Ok(_) if self.is_queued => Poll::Pending,
+            result => Poll::Ready(result),
+        })
+        .await
+    }
+
+    /// Reads what is available. The end of a wait signals `waker`, or else the subscription's own.
+    fn read_with(
+        &mut self,
+        until: Revision,
+        slots: Option<&Arc<Semaphore>>,
+        waker: Option<&Waker>,
+    ) -> Result<Batch, ApiError> {
+        let mut batch = loop {
+            let waker = waker.unwrap_or(&self.waker);
+            let batch = match self.pending.as_mut().map(|it| it.poll_unpin(&mut Context::from_waker(waker))) {
                 None => self.read_buffer(until, slots)?,
                 Some(Poll::Pending) => {
                     self.waiting_since.get_or_insert_with(Instant::now);
-                    return Ok(Batch::empty(self.feed.watchers.lock().cursor(self.id)?));
+                    return Ok(Batch::new(Vec::new(), self.feed.watchers.lock().cursor(self.id)?));
                 }
-                Some(Poll::Ready(page)) => {
+                Some(Poll::Ready(awaited)) => {
                     self.pending = None;
-                    page?.filter(|page| self.admit(page)).map(|page| self.accept(page, until)).transpose()?
+                    match awaited? {
+                        Awaited::Page(page) => self.admit(&page).then(|| self.accept(page, until)).transpose()?,
+                        Awaited::Capacity(capacity) => {
+                            self.capacity = Some(capacity);
+                            None
+                        }
+                    }
                 }
             };
             if let Some(batch) = batch {
                 break batch;
             }
         };
-        self.waiting_since = None;
+        batch.capacity = self.capacity.take().filter(|_| !batch.changes.is_empty());
+        (self.waiting_since, self.is_queued) = (None, false);
         if batch.cursor.last_complete_revision() < until {
             self.resume();
         }
@@ -153,47 +214,50 @@ impl Subscription {
 
     /// Reads from the shared buffer, or starts to wait for a page or for capacity.
     fn read_buffer(&mut self, until: Revision, slots: Option<&Arc<Semaphore>>) -> Result<Option<Batch>, ApiError> {
-        let feeds = &self.reservation.feeds;
-        let fits = |bytes| feeds.router.watch_bytes.fits(bytes);
+        let (feeds, capacity, expansion) = (&self.reservation.feeds, &mut self.capacity, self.expansion);
+        let fits = |bytes| feeds.router.watch_bytes.cover(capacity, MessageSize { bytes, expansion });
         let next = self.feed.watchers.lock().next(self.id, MESSAGE_BYTES_TARGET as usize, until, fits)?;
-        self.pending = Some(match next {
+        match next {
             Next::Changes(changes, cursor) => {
                 self.page_scale = 1;
-                return Ok(Some(Batch { changes, cursor }));
+                return Ok(Some(Batch::new(changes, cursor)));
             }
-            Next::NoCapacity => {
-                // This visits every watch of the node, so it must not run under the feed's lock.
-                feeds.router.watch_bytes.evict_stalled();
-                sleep(POLL_INTERVAL).map(|()| Ok(None)).boxed()
-            }
+            Next::NoCapacity(bytes) => self.queue_for_capacity(bytes),
             Next::Behind(after) => {
-                let (feeds, spec, slots) = (feeds.clone(), self.spec.clone(), slots.cloned());
+                let slots = slots.filter(|_| !self.is_queued).cloned();
+                let (feeds, spec) = (feeds.clone(), self.spec.clone());
                 let (scale, target_bytes) = (self.page_scale, self.page_scale * MESSAGE_BYTES_TARGET);
-                Box::pin(async move {
+                self.pending = Some(Box::pin(async move {
                     let _slot = OptionFuture::from(slots.map(|slots| slots.acquire_many_owned(scale))).await;
                     // Boxed, because thousands of watches may be waiting for a slot.
-                    Box::pin(read_page(&feeds, PageRequest { spec, after, target_bytes })).await.map(Some)
-                })
+                    Box::pin(read_page(&feeds, PageRequest { spec, after, target_bytes })).await.map(Awaited::Page)
+                }));
             }
-        });
+        }
         Ok(None)
     }
 
-    /// Returns whether there is capacity for a page. If not, starts to wait for it, and the page is read again later.
+    /// Starts to wait for the capacity of a message, and holds none meanwhile.
+    fn queue_for_capacity(&mut self, bytes: usize) {
+        let (router, size) = (self.reservation.feeds.router.clone(), MessageSize { bytes, expansion: self.expansion });
+        (self.capacity, self.is_queued) = (None, true);
+        let wait = async move { Ok(Awaited::Capacity(router.watch_bytes.reserve_in_turn(size).await)) };
+        self.pending = Some(Box::pin(wait));
+    }
+
+    /// Reserves the capacity for a page. If there is none, starts to wait for it, and the page is read again later.
     fn admit(&mut self, page: &Page) -> bool {
         let bytes = page.changes.iter().map(|change| self.spec.bytes_of(change)).sum();
-        let feeds = &self.reservation.feeds;
-        let may_grow = bytes >= MESSAGE_BYTES_TARGET as usize && feeds.router.watch_bytes.is_mostly_free();
+        let budget = &self.reservation.feeds.router.watch_bytes;
+        let may_grow = bytes >= MESSAGE_BYTES_TARGET as usize && budget.is_mostly_free();
         self.page_scale = if may_grow { PAGE_SCALE_MAX.min(2 * self.page_scale) } else { 1 };
-        if page.changes.is_empty() || feeds.router.watch_bytes.has_capacity(bytes) {
-            return true;
+        let size = MessageSize { bytes, expansion: self.expansion };
+        let fits = page.changes.is_empty() || budget.cover(&mut self.capacity, size);
+        if !fits {
+            self.page_scale = 1;
+            self.queue_for_capacity(bytes);
         }
-        let feeds = feeds.clone();
-        self.pending = Some(Box::pin(async move {
-            feeds.wait_for_capacity(bytes).await;
-            Ok(None)
-        }));
-        false
+        fits
     }
 
     /// Moves the cursor to the end of a catch-up page, or to `until` if that is earlier.
@@ -208,7 +272,7 @@ impl Subscription {
             }
             watchers.advance(self.id, &upto, rebuild)
         })?;
-        Ok(Batch { changes, cursor: upto })
+        Ok(Batch::new(changes, upto))
     }
 
     /// Reads from any position in the large revision of which [`Self::read`] has returned a part, regardless of
@@ -221,7 +285,7 @@ impl Subscription {
         }
         // Fail if the watch has been closed.
         self.feed.watchers.lock().cursor(self.id)?;
-        Ok(Batch { changes: page.changes, cursor: page.upto })
+        Ok(Batch::new(page.changes, page.upto))
     }
 
     /// Switches feeds after a split, because the old feed now spans several partitions and any of them could delay this
@@ -233,7 +297,8 @@ impl Subscription {
         let (from, age) = (cursor.revision, if self.is_stale() { STALE_AFTER * 2 } else { Duration::ZERO });
         let (feed, id) = self.reservation.feeds.add(self.spec.clone(), from, self.waker.clone(), (from, age))?;
         self.feed.watchers.lock().remove(self.id);
-        (self.feed, self.id, self.pending) = (feed, id, None);
+        (self.feed, self.id) = (feed, id);
+        (self.pending, self.capacity, self.is_queued) = (None, None, false);
         self.resume();
         Ok(())
     }
@@ -276,7 +341,7 @@ mod tests {
         *watch.subscription.waiting_since.as_mut().unwrap() -= STALE_AFTER.saturating_sub(Duration::from_millis(100));
         assert_eq!(next(&mut watch).await, (1, true));
         assert!(!watch.subscription.is_stale(), "the watch's own timer should have woken it, not the feed");
-        watch.subscription.pending = Some(std::future::ready(Ok(Some(page.into()))).boxed());
+        watch.subscription.pending = Some(std::future::ready(Ok(Awaited::Page(page.into()))).boxed());
         assert_eq!(next(&mut watch).await, (9, false));
     }
 }

@@ -91,7 +91,7 @@ impl World {
 
     fn read(&mut self, client: &mut Client, fits: bool) {
         let (changes, cursor) = match self.watchers.next(client.id, 200, UNBOUNDED, |_| fits).unwrap() {
-            Next::NoCapacity => return,
+            Next::NoCapacity(_) => return,
             Next::Changes(changes, cursor) => (changes.iter().map(|it| client.spec.project(it)).collect(), cursor),
             Next::Behind(cursor) => {
                 let revision = cursor.last_complete_revision().next();

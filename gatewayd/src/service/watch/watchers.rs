@@ -102,8 +102,8 @@ pub(super) enum Next {
     Changes(Vec<Arc<SharedChange>>, Position),
     /// Read a catch-up page from this cursor.
     Behind(Position),
-    /// Wait for capacity.
-    NoCapacity,
+    /// Wait for the capacity of a message with this many bytes of keys and values.
+    NoCapacity(usize),
 }
 
 #[derive(Default)]
@@ -335,7 +335,7 @@ impl Watchers {
         id: u64,
         enough_bytes: usize,
         until: Revision,
-        fits: impl Fn(usize) -> bool,
+        fits: impl FnOnce(usize) -> bool,
     ) -> Result<Next, ApiError> {
         let watcher = open_watcher(&mut self.all, id)?;
         if watcher.cursor.last_complete_revision() >= until {
@@ -384,7 +384,7 @@ impl Watchers {
             changes.push(change.clone());
         }
         if !changes.is_empty() && !fits(bytes) {
-            return Ok(Next::NoCapacity);
+            return Ok(Next::NoCapacity(bytes));
         }
         match end {
             Some(end) => (watcher.cursor, watcher.pending.start) = end,

@@ -5,19 +5,17 @@
 
 use super::EtcdService;
 use super::create::{Activity, Watch};
-use crate::service::etcd::convert::key_value;
-use crate::service::watch::{Batch, SharedChange};
+use super::reply::{EVENTS_FIELD, SharedEvents, event};
+use crate::limits::responses::{MessageSize, WatchCapacity};
+use crate::service::watch::{Batch, UNBOUNDED};
 use mareedb_api::{ApiError, ErrorCode, etcd as pb};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::etcd::RESPONSE_BYTES_MAX;
-use mareedb_ipc::wire::stable::local_query::{Change, Position};
+use mareedb_ipc::wire::stable::local_query::Position;
 use mareedb_planted::planted;
-use pb::event::EventType;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// The field number of `WatchResponse.events`.
-const EVENTS_FIELD: u32 = 11;
 /// Events beyond this size do not fit in a gRPC message with its header, so they are always sent in fragments.
 const EVENTS_BYTES_MAX: u64 = RESPONSE_BYTES_MAX - 1024;
 
@@ -35,7 +33,11 @@ impl Part {
 
 /// Events, or a progress notification if there are none.
 pub(super) struct Message {
+    /// The events of a large revision, which the watch has read on its own.
     pub(super) events: Vec<pb::Event>,
+    /// Any other events.
+    pub(super) shared: Option<SharedEvents>,
+    pub(super) capacity: Option<WatchCapacity>,
     /// The position after the events. If it lies within a revision, the message is a fragment or a part.
     pub(super) upto: Position,
     pub(super) part: Part,
@@ -53,14 +55,9 @@ fn encoded_len(events: &[pb::Event]) -> usize {
 }
 
 impl Watch {
-    fn event(&self, change: &SharedChange) -> pb::Event {
-        let Change { revision, key, kind, item, previous, .. } = self.subscription.project(change);
-        let deleted = || pb::KeyValue { key, mod_revision: revision.0.cast_signed(), ..Default::default() };
-        pb::Event {
-            r#type: if kind.is_deletion { EventType::Delete } else { EventType::Put }.into(),
-            kv: Some(item.map_or_else(deleted, key_value)),
-            prev_kv: previous.filter(|_| revision > self.compacted).map(key_value),
-        }
+    /// Returns the revision after which events include their previous items.
+    fn previous_after(&self) -> Revision {
+        if self.subscription.wants_previous() { self.compacted } else { UNBOUNDED }
     }
 
     /// Returns the next message with events up to `until`, if one is due. `slots` limits the stream's catch-up reads.
@@ -70,7 +67,7 @@ impl Watch {
         until: Revision,
         slots: &Arc<Semaphore>,
     ) -> Result<Option<Message>, ApiError> {
-        let Batch { changes, cursor } = self.subscription.read(until, Some(slots))?;
+        let Batch { changes, cursor, capacity } = self.subscription.read_in_turn(until, slots).await?;
         if changes.is_empty() && self.activity != Some(Activity::Due) {
             return Ok(None);
         }
@@ -80,12 +77,19 @@ impl Watch {
             let upto = Position::after(cursor.revision.min(until).max(self.from));
             // A watch that starts in the future has no progress to report yet.
             let has_started = upto.revision > self.from || self.from <= service.reported.revision();
-            let events = changes.iter().map(|it| self.event(it)).collect();
-            return Ok(has_started.then_some(Message { events, upto, part: Part::WHOLE }));
+            let (feeds, previous_after) = (&service.watches.feeds, self.previous_after());
+            let shared = (!changes.is_empty()).then(|| SharedEvents { feeds: feeds.clone(), changes, previous_after });
+            return Ok(has_started.then_some(Message {
+                events: Vec::new(),
+                shared,
+                capacity,
+                upto,
+                part: Part::WHOLE,
+            }));
         }
         // Thousands of streams may have to wait for their turn, so they hold nothing until then. ETCD-5: the revision
         // is read again from its start.
-        drop(changes);
+        drop((changes, capacity));
         let (revision, start) = (cursor.revision, Position::after(cursor.last_complete_revision()));
         planted!(FirstPartLost => let start = cursor);
         Box::pin(self.large_message(service, revision, start, None)).await.map(Some)
@@ -122,8 +126,8 @@ impl Watch {
                 message.upto.key.take_if(|_| bytes_left == 0);
             }
         }
-        // The budget doubles the size to allow for encoding, which this size already includes.
-        service.watches.feeds.wait_for_capacity(encoded_len(&message.events) / 2).await;
+        let size = MessageSize { bytes: encoded_len(&message.events), expansion: MessageSize::BINARY };
+        message.capacity = Some(service.router.watch_bytes.reserve_in_turn(size).await);
         self.subscription.resume();
         Ok(message)
     }
@@ -132,10 +136,10 @@ impl Watch {
     async fn page(&mut self, revision: Revision, mut upto: Position) -> Result<Message, ApiError> {
         let mut changes = Vec::new();
         while changes.is_empty() && upto.last_complete_revision() < revision {
-            Batch { changes, cursor: upto } = self.subscription.reread(upto, revision).await?;
+            Batch { changes, cursor: upto, .. } = self.subscription.reread(upto, revision).await?;
         }
-        let events = changes.iter().map(|change| self.event(change)).collect();
-        Ok(Message { events, upto: Position { revision, ..upto }, part: Part::WHOLE })
+        let events = changes.iter().map(|change| event(change, self.previous_after())).collect();
+        Ok(Message { events, shared: None, capacity: None, upto: Position { revision, ..upto }, part: Part::WHOLE })
     }
 
     /// Adds the rest of a revision to its first page, or only announces its size if it is too large to hold.

@@ -6,19 +6,21 @@ mod create;
 mod events;
 mod progress;
 mod ready;
+mod reply;
 mod requests;
 mod stream;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use events::Part;
+pub(crate) use reply::{EVENTS_FIELD, WatchReply};
 
 use super::{EtcdError, EtcdService};
 use crate::auth::Caller;
 use crate::router::Router;
 use crate::service::watch::{Feeds, WatchService};
-use futures::StreamExt;
 use futures::stream::{BoxStream, unfold};
+use futures::{StreamExt, TryStreamExt};
 use mareedb_api::{ApiError, etcd as pb};
 use requests::{Incoming, Requests};
 use std::sync::Arc;
@@ -57,12 +59,21 @@ fn interrupted(error: ApiError) -> EtcdError {
 }
 
 impl EtcdService {
-    /// Serves a watch stream. It outlives `requests`, and ends only after an error.
+    /// Serves a watch stream like [`Self::watch_replies`], for a caller that reads the events instead of encoding them.
     pub(crate) fn watch(
         self: &Arc<Self>,
         caller: Caller,
         requests: Incoming,
     ) -> BoxStream<'static, Result<(pb::WatchResponse, Part), EtcdError>> {
+        self.watch_replies(caller, requests).map_ok(|(reply, part)| (reply.to_response(), part)).boxed()
+    }
+
+    /// Serves a watch stream. It outlives `requests`, and ends only after an error.
+    pub(crate) fn watch_replies(
+        self: &Arc<Self>,
+        caller: Caller,
+        requests: Incoming,
+    ) -> BoxStream<'static, Result<(WatchReply, Part), EtcdError>> {
         let stream = Box::new(WatchStream::new(self.clone(), caller, Requests::new(requests)));
         let responses = unfold(Some(stream), |stream| async {
             let mut stream = stream?;

@@ -4,6 +4,7 @@ use super::create::{Activity, CALL, Failure, Watch};
 use super::events::{Message, Part, Rest};
 use super::progress::ProgressRequest;
 use super::ready::ReadyQueue;
+use super::reply::WatchReply;
 use super::requests::{History, Requests};
 use super::{EtcdError, EtcdService, NO_WATCH, interrupted};
 use crate::auth::{Caller, ReadConsistency, Requirement};
@@ -75,11 +76,11 @@ impl WatchStream {
     }
 
     /// Waits for the next response. The futures of the steps are boxed to keep idle streams small.
-    pub(super) async fn next(&mut self) -> Result<(pb::WatchResponse, Part), EtcdError> {
+    pub(super) async fn next(&mut self) -> Result<(WatchReply, Part), EtcdError> {
         loop {
             self.answer_progress_request();
-            if let Some(response) = self.outbox.pop_front() {
-                return Ok((response, Part::WHOLE));
+            if let Some(head) = self.outbox.pop_front() {
+                return Ok((WatchReply { head, ..WatchReply::default() }, Part::WHOLE));
             }
             self.outbox.shrink_to_fit();
             tokio::task::coop::consume_budget().await;
@@ -222,7 +223,7 @@ impl WatchStream {
     }
 
     /// Returns the next response of a watch, if it has one.
-    async fn serve(&mut self, id: i64, rest: Option<Rest>) -> Result<Option<(pb::WatchResponse, Part)>, ApiError> {
+    async fn serve(&mut self, id: i64, rest: Option<Rest>) -> Result<Option<(WatchReply, Part)>, ApiError> {
         let Some(watch) = self.watches.get_mut(&id) else { return Ok(None) };
         let until = self.progress_request.as_ref().map_or(UNBOUNDED, |request| request.until);
         let message = match rest {
@@ -232,14 +233,14 @@ impl WatchStream {
         if message.is_some() || watch.policy_version != self.service.router.access.version() {
             watch.reauthorize(&self.service.router, &self.caller).await?;
         }
-        let Some(Message { events, upto, part }) = message else { return Ok(None) };
+        let Some(Message { events, shared, capacity, upto, part }) = message else { return Ok(None) };
         if upto.revision > watch.from {
             self.sent = self.sent.max(upto.revision);
         }
         let head = if part.is_first { self.response(id, upto.revision) } else { pb::WatchResponse::default() };
         let fragment = upto.key.is_some() && part == Part::WHOLE;
         self.fragmented = upto.key.is_some().then_some((id, Rest { after: upto, bytes: part.bytes_left }));
-        Ok(Some((pb::WatchResponse { events, fragment, ..head }, part)))
+        Ok(Some((WatchReply { head: pb::WatchResponse { events, fragment, ..head }, shared, capacity }, part)))
     }
 
     /// Schedules a progress notification for each watch that wants one and has been quiet for the whole interval.

@@ -5,6 +5,7 @@ mod replica;
 
 use super::{EtcdError, NO_WATCH, Part};
 use crate::auth::Caller;
+use crate::limits::responses::MessageSize;
 use crate::service::Services;
 use futures::channel::mpsc;
 use futures::stream::BoxStream;
@@ -295,4 +296,49 @@ async fn a_message_in_parts_has_the_announced_size_or_ends_the_stream() {
         };
         assert_eq!((first.fragment, received.await), (false, expected));
     }
+}
+
+/// Returns how many of the 60 watches of 20 streams get an event while the budget has room for only a few. All events
+/// arrive in the end.
+async fn watches_served_at_once() -> usize {
+    let (services, replica) = replica::start(Config::default());
+    let budget = &services.etcd.router.watch_bytes;
+    let create = || Ok(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch("a", "", 2))) });
+    let open = |_| {
+        let requests = futures::stream::repeat_with(create).take(3).boxed();
+        services.etcd.watch_replies(Caller::internal().clone(), requests)
+    };
+    let mut streams = futures::stream::select_all((0..20).map(open));
+    for _ in 0..60 {
+        assert!(streams.next().await.unwrap().unwrap().0.head.created);
+    }
+    // Each reservation takes a little over 4 KiB, about as much as an event.
+    let reserve = || {
+        let mut capacity = None;
+        budget.cover(&mut capacity, MessageSize { bytes: 200, expansion: MessageSize::BINARY });
+        capacity
+    };
+    let mut others: Vec<_> = std::iter::from_fn(reserve).take(100_000).collect();
+    others.truncate(others.len() - 3);
+    replica.lock().delete(&["a"]);
+    let mut unsent = Vec::new();
+    for _ in 0..5 * TURNS_MAX {
+        if let Poll::Ready(reply) = poll!(streams.next()) {
+            unsent.push(reply.unwrap().unwrap());
+        }
+        tokio::task::yield_now().await;
+    }
+    let served = std::mem::take(&mut unsent).len();
+    for _ in served..60 {
+        assert_eq!(streams.next().await.unwrap().unwrap().0.to_response().events.len(), 1);
+    }
+    served
+}
+
+#[tokio::test]
+async fn watch_9_events_wait_for_memory_before_they_are_encoded() {
+    let served = watches_served_at_once().await;
+    assert!((3..=4).contains(&served), "{served}");
+    plant(Some(Fault::WatchMemoryUnreserved));
+    assert_eq!(watches_served_at_once().await, 60);
 }

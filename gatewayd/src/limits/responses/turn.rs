@@ -1,0 +1,124 @@
+//! Lets a native request wait for the memory of its response (ADR 64).
+//!
+//! **Invariant.** BODY-2: a request holds neither memory nor an admission slot while it waits, and only a small
+//! response can pass it. A result that does not fit is therefore dropped, and read again once it is the request's turn.
+
+use super::capacity::{ResponseCapacity, ResponseKind, wait_for_capacity};
+use super::no_capacity;
+use crate::limits::byte_budget::ByteBudget;
+use mareedb_api::ApiError;
+use prost::Message;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+/// A request waits for all but this fraction of its time, so that enough remains to execute it.
+const EXECUTION_DIVISOR: u32 = 10;
+
+/// A response, and the capacity that has been reserved for it, if any.
+pub(crate) struct Charged<T>(pub(crate) T, pub(crate) Option<ResponseCapacity>);
+
+impl<T> Charged<T> {
+    /// Converts the response.
+    pub(crate) fn map<U>(self, convert: impl FnOnce(T) -> U) -> Charged<U> {
+        Charged(convert(self.0), self.1)
+    }
+}
+
+/// One request's claim to the response budget.
+pub(crate) struct Turn<'a> {
+    budget: &'a Arc<ByteBudget>,
+    /// Limits the number of waiting requests.
+    places: &'a Semaphore,
+    deadline: Instant,
+    capacity: Option<ResponseCapacity>,
+    /// The size of the last result, if it did not fit.
+    missed_bytes: Option<usize>,
+}
+
+impl<'a> Turn<'a> {
+    pub(crate) fn new(budget: &'a Arc<ByteBudget>, places: &'a Semaphore, deadline: Instant) -> Turn<'a> {
+        Turn { budget, places, deadline, capacity: None, missed_bytes: None }
+    }
+
+    pub(crate) fn deadline(&self) -> Instant {
+        self.deadline
+    }
+
+    /// Returns the time that the request has left. It is at least 1, because 0 selects the default timeout.
+    pub(crate) fn timeout_ms(&self) -> u64 {
+        let left = self.deadline.saturating_duration_since(Instant::now());
+        u64::try_from(left.as_micros().div_ceil(1000)).unwrap_or(u64::MAX).max(1)
+    }
+
+    /// Returns whether the request holds capacity for `bytes`, after taking it if the budget is mostly free.
+    pub(crate) fn take_spare(&mut self, bytes: usize) -> bool {
+        if !self.capacity.as_ref().is_some_and(|capacity| capacity.covers(bytes)) {
+            self.release();
+            self.capacity = ResponseCapacity::spare(self.budget, bytes);
+        }
+        self.capacity.is_some()
+    }
+
+    /// Charges a result that has been read. If this returns `false`, drop the result, [wait](Self::wait) and read again.
+    pub(crate) fn cover(&mut self, bytes: usize) -> bool {
+        self.capacity = match self.capacity.take() {
+            Some(mut capacity) => capacity.cover(bytes).then_some(capacity),
+            None => ResponseKind::Read.reserve_for_client(self.budget, bytes),
+        };
+        self.missed_bytes = self.capacity.is_none().then_some(bytes);
+        self.capacity.is_some()
+    }
+
+    /// Returns whether the last result did not fit.
+    pub(crate) fn has_missed(&self) -> bool {
+        self.missed_bytes.is_some()
+    }
+
+    /// Gives up the capacity that the request holds.
+    pub(crate) fn release(&mut self) {
+        self.capacity = None;
+    }
+
+    /// Waits for the capacity of `bytes`, or of the last result if that was larger and did not fit.
+    ///
+    /// # Errors
+    /// Returns `OVERLOADED` if too many requests wait, or shortly before the deadline.
+    pub(crate) async fn wait(&mut self, bytes: usize) -> Result<(), ApiError> {
+        self.release();
+        let bytes = bytes.max(self.missed_bytes.take().unwrap_or(0));
+        let left = self.deadline.saturating_duration_since(Instant::now());
+        let until = self.deadline - left / EXECUTION_DIVISOR;
+        if let Ok(_place) = self.places.try_acquire() {
+            self.capacity = wait_for_capacity(self.budget, bytes, until).await;
+        }
+        if self.capacity.is_none() {
+            self.budget.count_rejection();
+            return Err(no_capacity());
+        }
+        Ok(())
+    }
+
+    /// Repeats a read until its result fits. `read` gets the remaining time in milliseconds.
+    ///
+    /// # Errors
+    /// Returns the error of the read or of the [wait](Self::wait).
+    pub(crate) async fn read<T: Message, F: Future<Output = Result<T, ApiError>>>(
+        mut self,
+        read: impl Fn(u64) -> F,
+    ) -> Result<Charged<T>, ApiError> {
+        loop {
+            let response = read(self.timeout_ms()).await?;
+            if self.cover(response.encoded_len()) {
+                return Ok(self.finish(response));
+            }
+            drop(response);
+            self.wait(0).await?;
+        }
+    }
+
+    /// Hands the capacity over to the response.
+    pub(crate) fn finish<T>(self, response: T) -> Charged<T> {
+        Charged(response, self.capacity)
+    }
+}

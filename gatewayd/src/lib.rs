@@ -24,6 +24,7 @@ pub mod telemetry;
 mod text;
 pub mod tls;
 mod view;
+mod when_woken;
 pub mod workers;
 
 use console::Console;

@@ -12,6 +12,7 @@ use crate::limits::responses::{ResponseBody, WatchCapacity};
 use crate::limits::shutdown::Phase;
 use crate::pipeline::Admitted;
 use crate::service::etcd::{EtcdError, Part};
+use crate::when_woken::WhenWoken;
 use axum::body::Body;
 use axum::extract::Request;
 use bytes::Bytes;
@@ -88,7 +89,11 @@ impl Exchange<'_> {
             Ok(requests.next().await?.map(|message| (message, requests)))
         });
         let replies = match self.check().await {
-            Ok(()) => handler(self.api.service.clone(), self.auth.caller.clone(), requests.fuse().boxed()),
+            Ok(()) => handler(
+                self.api.service.clone(),
+                self.auth.caller.clone(),
+                WhenWoken::new(requests.fuse().boxed()).boxed(),
+            ),
             // In JSON, the error of a stream has its own form.
             Err(error) => stream::iter([Err(error)]).boxed(),
         };
@@ -98,7 +103,7 @@ impl Exchange<'_> {
             caller: self.auth.caller.clone(),
             encoded: Vec::new(),
             capacity: None,
-            state: State::Open { replies, interruption },
+            state: State::Open { replies, interruption: WhenWoken::new(interruption) },
         };
         let mut status = StatusCode::OK;
         if format == Format::Json {
@@ -187,7 +192,7 @@ impl Requests {
 enum State {
     Open {
         replies: Messages<(Reply, Part)>,
-        interruption: BoxFuture<'static, EtcdError>,
+        interruption: WhenWoken<BoxFuture<'static, EtcdError>>,
     },
     /// The outcome has yet to be sent.
     Ending(Result<(), EtcdError>),

@@ -18,7 +18,6 @@ use h2::server::SendResponse;
 use h2::{Ping, PingPong, Reason, RecvStream, SendStream};
 use http::response::Parts;
 use http::{Method, Request, Response, StatusCode, header};
-use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::rt::Executor;
 use hyper::service::Service;
@@ -26,7 +25,7 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, SystemTime};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
@@ -182,11 +181,14 @@ async fn discard(unread: oneshot::Receiver<RecvStream>) {
 /// Sends a body no faster than the client reads it.
 async fn send_body(mut body: ResponseBody, mut stream: SendStream<Bytes>) -> ServeResult {
     loop {
-        let frame = tokio::select! {
-            biased;
-            _ = poll_fn(|context| stream.poll_reset(context)) => return Ok(()),
-            frame = body.frame() => frame,
-        };
+        let next = poll_fn(|context| match Pin::new(&mut body).poll_frame(context) {
+            Poll::Pending => stream.poll_reset(context).map(|_| None),
+            // h2 keeps one waker for resets and for capacity. This task would wake itself by reserving capacity.
+            Poll::Ready(frame) => {
+                Poll::Ready(stream.poll_reset(&mut Context::from_waker(Waker::noop())).is_pending().then_some(frame))
+            }
+        });
+        let Some(frame) = next.await else { return Ok(()) };
         let data = match frame.transpose().inspect_err(|_| stream.send_reset(Reason::INTERNAL_ERROR))? {
             Some(frame) => match frame.into_data() {
                 Ok(data) => data,

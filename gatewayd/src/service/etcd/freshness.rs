@@ -16,6 +16,7 @@ use mareedb_ipc::wire::stable::etcd::{PageQuery, Span};
 use mareedb_ipc::{Gauge, StatusPageReader, StatusPageWriter};
 use mareedb_planted::planted;
 use parking_lot::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -27,6 +28,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// What this node has told its clients.
 pub(super) struct Reported {
     state: Mutex<State>,
+    /// A revision that `state` and the status page have reached. Most responses report no higher one, and need no lock.
+    recorded: AtomicU64,
     event_added: Notify,
     status_page: OnceLock<StatusPageWriter>,
     storage_page: OnceLock<StatusPageReader>,
@@ -49,7 +52,13 @@ struct State {
 impl Reported {
     pub(super) fn new() -> Reported {
         let state = Mutex::new(State { events: 1, ..State::default() });
-        Reported { state, event_added: Notify::new(), status_page: OnceLock::new(), storage_page: OnceLock::new() }
+        Reported {
+            state,
+            recorded: AtomicU64::new(0),
+            event_added: Notify::new(),
+            status_page: OnceLock::new(),
+            storage_page: OnceLock::new(),
+        }
     }
 
     pub(super) fn revision(&self) -> Revision {
@@ -57,12 +66,17 @@ impl Reported {
     }
 
     pub(super) fn add(&self, revision: Revision) {
+        // Pairs with the release below.
+        if revision.0 <= self.recorded.load(Ordering::Acquire) {
+            return;
+        }
         let mut state = self.state.lock();
         if revision > state.revision {
             state.revision = revision;
             if let Some(status_page) = self.status_page.get() {
                 status_page.set(Gauge::EtcdRevision, revision.0);
             }
+            self.recorded.store(revision.0, Ordering::Release);
         }
     }
 

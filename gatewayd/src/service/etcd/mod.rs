@@ -92,11 +92,16 @@ impl EtcdService {
     fn header_from(&self, view: Option<&ClusterView>, revision: Revision) -> Option<pb::ResponseHeader> {
         self.reported.add(revision);
         let term = view.and_then(|view| view.group(ETCD_GROUP)).map_or(0, |group| group.term);
+        // A write would take the cache line from all other workers.
+        let highest_term = self.term.load(Ordering::Relaxed);
+        if term > highest_term {
+            self.term.fetch_max(term, Ordering::Relaxed);
+        }
         Some(pb::ResponseHeader {
             cluster_id: view.map_or(0, cluster_id),
             member_id: view.and_then(|view| view.me.id).map_or(0, |me| self.member_id(me)),
             revision: revision.0.cast_signed(),
-            raft_term: self.term.fetch_max(term, Ordering::Relaxed).max(term),
+            raft_term: highest_term.max(term),
         })
     }
 

@@ -3,14 +3,15 @@
 
 use super::buffer_budget::{BufferBudget, BufferShare};
 use super::catch_up::CatchUpQueue;
-use super::encodings::Encodings;
+use super::encodings::{Encodings, SharedChange};
 use super::idle::IdlePartitions;
 use super::limits::Usage;
 use super::pages::PageWithAge;
+use super::shards::{Shard, Shards};
 use super::sources::Sources;
 use super::space::KeySpace;
 use super::subscription::UNBOUNDED;
-use super::watchers::{WatchSpec, Watchers};
+use super::watchers::{Publication, WatchSpec, Watchers};
 use crate::auth::ReadConsistency;
 use crate::limits::shutdown::Phase;
 use crate::router::{Router, about_to_stop, local_query_error};
@@ -42,9 +43,6 @@ pub(super) const STALE_AFTER: Duration = Duration::from_secs(5);
 const INDEX_BYTES: u32 = 64 << 10;
 /// Maximum size of the changes whose items are requested by key. Each watch reads a larger revision on its own.
 const QUERY_BYTES_MAX: usize = 1 << 20;
-/// The number of watches to wake before yielding to their connections, so that clients read the first events while the
-/// rest are encoded.
-const WAKE_BATCH_SIZE: usize = 128;
 /// The number of feeds that may read items at a time. One write can wake thousands of feeds.
 const ITEM_READS_MAX: usize = 4;
 
@@ -52,7 +50,7 @@ const ITEM_READS_MAX: usize = 4;
 pub(crate) struct Feeds {
     pub(super) router: Arc<Router>,
     pub(super) space: KeySpace,
-    /// The feeds that have a reader task, by their ranges. Lock this before any feed's `watchers`.
+    /// The feeds that have a reader task, by their ranges. Lock this before any feed's `shards`.
     running: Mutex<HashMap<Ranges, Arc<Feed>>>,
     /// The usage of all key spaces together.
     pub(super) usage: Arc<Mutex<Usage>>,
@@ -69,22 +67,9 @@ type Ranges = Vec<(Bytes, Bytes)>;
 /// A source of changes shared by all watches within one partition, or by watches of identical ranges across several.
 pub(super) struct Feed {
     pub(super) filter: Filter,
-    /// Use [`Feed::update`] for any operation that may wake watches.
-    pub(super) watchers: Mutex<Watchers>,
+    shards: Shards,
     /// Whether the feed's partition was split, so its watches must move to other feeds.
     pub(super) is_outdated: AtomicBool,
-}
-
-impl Feed {
-    /// Applies `operation` to the watchers, and then wakes those that it has made ready. Waking a task of another
-    /// thread may take a system call, so the lock is released first.
-    pub(super) fn update<T>(&self, operation: impl FnOnce(&mut Watchers) -> T) -> T {
-        let mut watchers = self.watchers.lock();
-        let (result, wakes) = (operation(&mut watchers), watchers.take_wakes());
-        drop(watchers);
-        wakes.into_iter().for_each(Waker::wake);
-        result
-    }
 }
 
 impl Feeds {
@@ -113,24 +98,24 @@ impl Feeds {
 
     /// Returns whether a feed has not been confirmed up to date for [`STALE_AFTER`].
     pub(crate) fn is_stale(&self) -> bool {
-        self.running.lock().values().any(|feed| feed.watchers.lock().is_stale)
+        self.running.lock().values().any(|feed| feed.shards.any(|watchers| watchers.is_stale))
     }
 
     /// Wakes every watch so that it rechecks its state.
     pub(crate) fn wake_all(&self) {
         let feeds: Vec<_> = self.running.lock().values().cloned().collect();
-        feeds.iter().for_each(|feed| feed.update(Watchers::wake_all));
+        feeds.iter().for_each(|feed| feed.shards.update(Watchers::wake_all));
     }
 
-    /// Adds a watch for the changes after `from`, and returns its feed and its id in that feed. All of its partitions
-    /// must have reached `newest` and be at most `age` stale.
+    /// Adds a watch for the changes after `from`, and returns its feed, its shard and its id there. All of its
+    /// partitions must have reached `newest` and be at most `age` stale.
     pub(super) fn add(
         self: &Arc<Self>,
         spec: Arc<WatchSpec>,
         from: Revision,
         waker: Waker,
         (newest, age): (Revision, Duration),
-    ) -> Result<(Arc<Feed>, u64), ApiError> {
+    ) -> Result<(Arc<Feed>, Arc<Shard>, u64), ApiError> {
         let parts = self.space.partitions_of(&self.router, spec.filter.ranges());
         let ranges = match &parts[..] {
             [part] => vec![(part.range.start.clone(), part.range.end.clone())],
@@ -144,20 +129,19 @@ impl Feeds {
         let feed = running.entry(ranges.clone()).or_insert_with(|| {
             let feed = Arc::new(Feed {
                 filter: Filter::new(ranges, None),
-                watchers: Mutex::default(),
+                shards: Shards::new(Watchers::new(newest, Some(faulty_count), age > STALE_AFTER)),
                 is_outdated: false.into(),
             });
-            feed.watchers.lock().reset(newest, Some(faulty_count));
-            feed.watchers.lock().set_stale(age > STALE_AFTER);
             tokio::spawn(run(self.clone(), feed.clone(), parts.len(), age));
             feed
         });
         let last_fault = self.sources.lock().last_fault(&feed.filter);
-        let id = feed.update(|watchers| {
+        let shard = feed.shards.local();
+        let id = shard.update(|watchers| {
             watchers.check_rebuild(Some(last_fault));
             watchers.add(spec, from, waker)
         });
-        Ok((feed.clone(), id))
+        Ok((feed.clone(), shard, id))
     }
 }
 
@@ -171,7 +155,7 @@ async fn run(feeds: Arc<Feeds>, feed: Arc<Feed>, parts: usize, age: Duration) {
         () = shutdown => {
             // Wait for any `Feeds::add` that has not seen the shutdown, because nothing else would close its watch.
             drop(feeds.running.lock());
-            feed.update(|watchers| watchers.close_all(&about_to_stop()));
+            feed.shards.update(|watchers| watchers.close_all(&about_to_stop()));
         }
     }
 }
@@ -193,21 +177,23 @@ async fn read_loop(feeds: &Feeds, feed: &Feed, parts: usize, age: Duration) {
             Err(error) => error,
         };
         match error {
-            LocalQueryError::Quarantined(_) => feed.update(Watchers::invalidate),
+            LocalQueryError::Quarantined(_) => feed.shards.update(Watchers::invalidate),
             LocalQueryError::Read(ReadError::Compacted { .. }) => {
                 if let Some(newest) = newest_revision(feeds, feed).await {
-                    feed.update(|watchers| watchers.skip_to(newest));
+                    feed.shards.update(|watchers| watchers.skip_to(newest));
                 }
             }
             LocalQueryError::Read(ReadError::Restoring) => {
-                feed.update(|watchers| watchers.close_all(&local_query_error(error)))
+                let error = local_query_error(error);
+                feed.shards.update(|watchers| watchers.close_all(&error));
             }
             // Close the watches only if this node is not participating in the cluster. A replica that has moved is
             // found on another node.
             LocalQueryError::Read(ReadError::NoReplica(_))
                 if feeds.router.view().is_none_or(|view| view.blocked.is_some()) =>
             {
-                feed.update(|watchers| watchers.close_all(&local_query_error(error)));
+                let error = local_query_error(error);
+                feed.shards.update(|watchers| watchers.close_all(&error));
             }
             _ => {}
         }
@@ -219,24 +205,29 @@ async fn read_loop(feeds: &Feeds, feed: &Feed, parts: usize, age: Duration) {
 /// watches and must end.
 fn prepare_read(feeds: &Feeds, feed: &Feed, is_split: bool, is_stale: bool) -> Option<Revision> {
     let mut running = feeds.running.lock();
-    feed.update(move |watchers| {
-        let is_unused = watchers.len() == 0;
-        if (is_unused || is_split) && !feed.is_outdated.swap(true, Ordering::Relaxed) {
-            running.remove(feed.filter.ranges());
+    let is_unused = !feed.shards.any(|watchers| !watchers.is_empty());
+    let is_replaced = (is_unused || is_split) && !feed.is_outdated.swap(true, Ordering::Relaxed);
+    if is_replaced {
+        running.remove(feed.filter.ranges());
+    }
+    drop(running);
+    if is_unused {
+        return None;
+    }
+    // An excluded node will receive no more changes. The error is retryable, so clients resume on another node.
+    let (error, mut published) = (feeds.router.is_excluded().then(|| feeds.router.not_ready()), None);
+    feed.shards.update(|watchers| {
+        if is_replaced {
             watchers.wake_all();
         }
-        drop(running);
-        if is_unused {
-            return None;
-        }
-        if feeds.router.is_excluded() {
-            // This node will receive no more changes. The error is retryable, so clients resume on another node.
-            watchers.close_all(&feeds.router.not_ready());
+        if let Some(error) = &error {
+            watchers.close_all(error);
         }
         // An idle watch must not appear up to date when it is stale.
         watchers.set_stale(is_stale);
-        Some(watchers.published())
-    })
+        published = Some(watchers.published());
+    });
+    published
 }
 
 /// Returns the highest revision among a feed's partitions, or `None` if one of them does not respond.
@@ -263,7 +254,7 @@ async fn read_index(feeds: &Feeds, feed: &Feed, after: Revision) -> Result<PageW
         if page.upto.key.is_none() {
             return Ok((page, age));
         }
-        feed.update(|watchers| watchers.leave_unbuffered(&page.changes));
+        feed.shards.update(|watchers| watchers.leave_unbuffered(&page.changes));
         after = page.upto;
     }
 }
@@ -271,23 +262,23 @@ async fn read_index(feeds: &Feeds, feed: &Feed, after: Revision) -> Result<PageW
 /// Reads the items of the changes that any watch matches, and publishes them.
 async fn publish(feeds: &Feeds, feed: &Feed, share: &mut BufferShare, index: ChangesPage) {
     let (mut wanted, upto) = (index.changes, index.upto.revision);
-    let previous = feed.update(|watchers| {
+    let (mut are_matching, mut previous) = (vec![false; wanted.len()], false);
+    feed.shards.update(|watchers| {
         watchers.check_rebuild(index.rebuild);
-        watchers.retain_matching(&mut wanted, upto)
+        previous |= watchers.mark_matching(&wanted, upto, &mut are_matching);
     });
+    let mut are_matching = are_matching.into_iter();
+    wanted.retain(|_| are_matching.next() == Some(true));
 
     let (read, read_upto) = read_items(feeds, leading_revisions(&wanted), previous, share.capacity()).await;
-    let unread = &wanted[wanted.partition_point(|change| change.revision <= read_upto)..];
-    let wakes = {
-        let mut watchers = feed.watchers.lock();
-        watchers.publish(read, unread, upto, share.capacity());
-        share.set_used(watchers.buffered_bytes());
-        watchers.take_wakes()
-    };
-    for batch in wakes.chunks(WAKE_BATCH_SIZE) {
-        batch.iter().for_each(Waker::wake_by_ref);
-        tokio::task::yield_now().await;
-    }
+    let unread = wanted.split_off(wanted.partition_point(|change| change.revision <= read_upto));
+    let publication = Arc::new(Publication { read: SharedChange::all(read), unread, upto, capacity: share.capacity() });
+    let mut buffered_bytes = 0;
+    feed.shards.update(|watchers| {
+        watchers.announce(publication.clone());
+        buffered_bytes = buffered_bytes.max(watchers.buffered_bytes());
+    });
+    share.set_used(buffered_bytes);
 }
 
 /// Returns the leading revisions of these changes whose keys fit in one query.
@@ -340,55 +331,39 @@ mod tests {
     use crate::router::Authorized;
     use crate::router::tests::TestNode;
     use mareedb_config::Config;
-    use std::sync::{OnceLock, mpsc};
-    use std::task::Wake;
+    use std::sync::mpsc;
 
     fn spec() -> Arc<WatchSpec> {
         Arc::new(WatchSpec { filter: Authorized::internal(Filter::all()), values: true, previous: false })
     }
 
     fn new_feed() -> Arc<Feed> {
-        Arc::new(Feed { filter: Filter::all(), watchers: Mutex::default(), is_outdated: false.into() })
-    }
-
-    #[test]
-    fn watches_are_woken_after_the_lock_is_released() {
-        struct Probe(Arc<Feed>, OnceLock<bool>);
-        impl Wake for Probe {
-            fn wake(self: Arc<Self>) {
-                self.1.get_or_init(|| self.0.watchers.is_locked());
-            }
-        }
-        let feed = new_feed();
-        let probe = Arc::new(Probe(feed.clone(), OnceLock::new()));
-        let id = feed.watchers.lock().add(spec(), Revision(0), probe.clone().into());
-        feed.update(Watchers::invalidate);
-        assert_eq!(probe.1.get(), Some(&false));
-        feed.watchers.lock().remove(id);
+        Arc::new(Feed { filter: Filter::all(), shards: Shards::new(Watchers::default()), is_outdated: false.into() })
     }
 
     #[tokio::test]
     async fn a_shutdown_closes_a_watch_that_another_thread_is_adding() {
         let node = TestNode::new(Config::default());
         let (feeds, feed) = (node.services.watches.feeds.clone(), new_feed());
-        feed.watchers.lock().add(spec(), Revision(0), Waker::noop().clone());
+        let shard = feed.shards.local();
+        shard.watchers.lock().add(spec(), Revision(0), Waker::noop().clone());
         let mut task = Box::pin(run(feeds.clone(), feed.clone(), 1, Duration::ZERO));
         assert!(futures::poll!(task.as_mut()).is_pending());
         let (sender, receiver) = mpsc::channel();
         let adding = std::thread::spawn({
-            let feed = feed.clone();
+            let shard = shard.clone();
             // This is `Feeds::add`, interrupted after its check for a shutdown.
             move || {
                 let _running = feeds.running.lock();
                 sender.send(()).unwrap();
                 std::thread::sleep(Duration::from_millis(50));
-                feed.watchers.lock().add(spec(), Revision(0), Waker::noop().clone())
+                shard.watchers.lock().add(spec(), Revision(0), Waker::noop().clone())
             }
         });
         receiver.recv().unwrap();
         node.router.shutdown.stop();
         task.await;
         let id = adding.join().unwrap();
-        assert!(feed.watchers.lock().cursor(id).is_err());
+        assert!(shard.watchers.lock().cursor(id).is_err());
     }
 }

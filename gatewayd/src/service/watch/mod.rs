@@ -10,6 +10,7 @@ mod idle;
 mod index;
 mod limits;
 mod pages;
+mod shards;
 mod sources;
 mod space;
 mod subscription;

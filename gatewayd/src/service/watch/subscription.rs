@@ -6,6 +6,7 @@ use super::catch_up::{CatchUpQueue, Page, PageRequest};
 use super::encodings::SharedChange;
 use super::feed::{Feed, Feeds, RETRY_DELAY, STALE_AFTER};
 use super::limits::Reservation;
+use super::shards::Shard;
 use super::watchers::{Next, WatchSpec};
 use crate::limits::responses::{MessageSize, WatchCapacity};
 use futures::FutureExt;
@@ -52,6 +53,7 @@ enum Awaited {
 pub(crate) struct Subscription {
     reservation: Reservation,
     feed: Arc<Feed>,
+    shard: Arc<Shard>,
     id: u64,
     spec: Arc<WatchSpec>,
     waker: Waker,
@@ -72,7 +74,7 @@ pub(crate) struct Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.feed.watchers.lock().remove(self.id);
+        self.shard.watchers.lock().remove(self.id);
     }
 }
 
@@ -98,10 +100,11 @@ impl Subscription {
         (newest, age): (Revision, Duration),
     ) -> Result<Subscription, ApiError> {
         let spec = Arc::new(spec);
-        let (feed, id) = reservation.feeds.add(spec.clone(), from, waker.clone(), (newest, age))?;
+        let (feed, shard, id) = reservation.feeds.add(spec.clone(), from, waker.clone(), (newest, age))?;
         Ok(Subscription {
             reservation,
             feed,
+            shard,
             id,
             spec,
             waker,
@@ -125,7 +128,7 @@ impl Subscription {
 
     /// Returns whether this node may be out of date.
     pub(super) fn is_stale(&self) -> bool {
-        self.feed.watchers.lock().is_stale
+        self.shard.watchers.lock().is_stale
     }
 
     /// Returns the time from which this watch has waited so long for a catch-up read or for capacity that another node
@@ -137,7 +140,7 @@ impl Subscription {
     /// Returns whether all changes up to `revision` have been read. If not, the waker is signalled when that may have
     /// changed, even if none of them concerns this watch.
     pub(crate) fn has_reached(&self, revision: Revision) -> bool {
-        self.feed.watchers.lock().has_reached(self.id, revision)
+        self.shard.watchers.lock().has_reached(self.id, revision)
     }
 
     /// Signals the waker.
@@ -147,7 +150,7 @@ impl Subscription {
 
     /// Signals the waker if there are unread changes. Call this after raising the `until` of [`Self::read`].
     pub(crate) fn resume(&self) {
-        if !self.feed.watchers.lock().is_idle(self.id) {
+        if !self.shard.watchers.lock().is_idle(self.id) {
             self.wake();
         }
     }
@@ -187,7 +190,7 @@ impl Subscription {
                 None => self.read_buffer(until, slots)?,
                 Some(Poll::Pending) => {
                     self.waiting_since.get_or_insert_with(Instant::now);
-                    return Ok(Batch::new(Vec::new(), self.feed.watchers.lock().cursor(self.id)?));
+                    return Ok(Batch::new(Vec::new(), self.shard.watchers.lock().cursor(self.id)?));
                 }
                 Some(Poll::Ready(awaited)) => {
                     self.pending = None;
@@ -216,7 +219,7 @@ impl Subscription {
     fn read_buffer(&mut self, until: Revision, slots: Option<&Arc<Semaphore>>) -> Result<Option<Batch>, ApiError> {
         let (feeds, capacity, expansion) = (&self.reservation.feeds, &mut self.capacity, self.expansion);
         let fits = |bytes| feeds.router.watch_bytes.cover(capacity, MessageSize { bytes, expansion });
-        let next = self.feed.watchers.lock().next(self.id, MESSAGE_BYTES_TARGET as usize, until, fits)?;
+        let next = self.shard.watchers.lock().next(self.id, MESSAGE_BYTES_TARGET as usize, until, fits)?;
         match next {
             Next::Changes(changes, cursor) => {
                 self.page_scale = 1;
@@ -265,7 +268,7 @@ impl Subscription {
         let Page { mut changes, mut upto } = page;
         // A shared page may report a fault of other partitions.
         let rebuild = Some(self.reservation.feeds.sources.lock().last_fault(&self.feed.filter));
-        self.feed.update(|watchers| {
+        self.shard.update(|watchers| {
             if upto.revision > until {
                 changes.retain(|change| change.revision <= until);
                 upto = Position::after(until.max(watchers.cursor(self.id)?.last_complete_revision()));
@@ -284,7 +287,7 @@ impl Subscription {
             return self.accept(page, revision);
         }
         // Fail if the watch has been closed.
-        self.feed.watchers.lock().cursor(self.id)?;
+        self.shard.watchers.lock().cursor(self.id)?;
         Ok(Batch::new(page.changes, page.upto))
     }
 
@@ -295,9 +298,9 @@ impl Subscription {
             return Ok(());
         }
         let (from, age) = (cursor.revision, if self.is_stale() { STALE_AFTER * 2 } else { Duration::ZERO });
-        let (feed, id) = self.reservation.feeds.add(self.spec.clone(), from, self.waker.clone(), (from, age))?;
-        self.feed.watchers.lock().remove(self.id);
-        (self.feed, self.id) = (feed, id);
+        let (feed, shard, id) = self.reservation.feeds.add(self.spec.clone(), from, self.waker.clone(), (from, age))?;
+        self.shard.watchers.lock().remove(self.id);
+        (self.feed, self.shard, self.id) = (feed, shard, id);
         (self.pending, self.capacity, self.is_queued) = (None, None, false);
         self.resume();
         Ok(())

@@ -2,7 +2,8 @@
 //! pace. Also tests where a watch starts.
 
 use super::UNBOUNDED;
-use super::watchers::{Next, WatchSpec, Watchers};
+use super::encodings::SharedChange;
+use super::watchers::{Next, Publication, WatchSpec, Watchers};
 use crate::auth::Caller;
 use crate::daemons::tests::later;
 use crate::router::Authorized;
@@ -28,6 +29,8 @@ enum Step {
     /// The feed takes its next step. It either matches changes, or publishes them with the items of this many
     /// revisions.
     Feed(usize),
+    /// The thread of the watches marks them for the published changes.
+    Deliver,
     /// The feed cannot continue reading and skips ahead.
     Skip,
     /// A watch starts the given number of revisions in the past.
@@ -45,6 +48,7 @@ fn a_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => prop::collection::btree_map(0_u8..9, any::<bool>(), 0..8).prop_map(Step::Write),
         8 => (0_usize..6).prop_map(Step::Feed),
+        3 => Just(Step::Deliver),
         1 => Just(Step::Skip),
         2 => (prop::collection::vec((0_u8..9, 0_u8..10), 1..3), only, 0_u64..4).prop_map(|(ranges, only, back)| Step::Add(ranges, only, back)),
         6 => (0_usize..6, prop::bool::weighted(0.8)).prop_map(|(number, fits)| Step::Read(number, fits)),
@@ -79,14 +83,17 @@ impl World {
         let Some((mut read, upto)) = self.matched.take() else {
             let mut new: Vec<Change> =
                 self.log.iter().filter(|it| it.revision > self.watchers.published()).cloned().collect();
-            self.watchers.retain_matching(&mut new, self.newest);
+            let mut are_matching = vec![false; new.len()];
+            self.watchers.mark_matching(&new, self.newest, &mut are_matching);
+            new.retain(|_| are_matching.remove(0));
             self.matched = Some((new, self.newest));
             return;
         };
         let all: BTreeSet<Revision> = read.iter().map(|it| it.revision).collect();
         let first_unread = all.iter().nth(revisions);
         let unread = read.split_off(read.partition_point(|it| first_unread.is_none_or(|first| it.revision < *first)));
-        self.watchers.publish(read, &unread, upto, [2_000, 2_000, 0][revisions % 3]);
+        let (read, capacity) = (SharedChange::all(read), [2_000, 2_000, 0][revisions % 3]);
+        self.watchers.announce(Arc::new(Publication { read, unread, upto, capacity }));
     }
 
     fn read(&mut self, client: &mut Client, fits: bool) {
@@ -132,6 +139,7 @@ proptest! {
                         previous: None, by: String::new() }));
                 }
                 Step::Feed(revisions) => world.feed(revisions),
+                Step::Deliver => world.watchers.deliver(),
                 Step::Skip if world.matched.is_none() => world.watchers.skip_to(world.newest),
                 Step::Skip => {}
                 Step::Add(ranges, only, back) => {
@@ -146,6 +154,7 @@ proptest! {
             }
         }
         (0..3).for_each(|_| world.feed(usize::MAX));
+        world.watchers.deliver();
         for client in &mut clients {
             while { world.read(client, true); !world.watchers.is_idle(client.id) } {}
             prop_assert_eq!(&client.received, &world.wanted(client, world.newest));

@@ -1,4 +1,4 @@
-//! The cursors of a feed's watches and their shared buffer of changes. This module performs no I/O.
+//! The cursors of a feed's watches on one thread, and their buffer of changes. This module performs no I/O.
 
 use super::RELIST_REMEDY;
 use super::encodings::SharedChange;
@@ -31,7 +31,7 @@ impl WatchSpec {
     }
 
     /// Returns the first and last of the given indices whose changes match the filter.
-    fn matching_span(&self, changes: &[Change], indices: &[usize]) -> Option<(usize, usize)> {
+    fn matching_span(&self, changes: &[&Change], indices: &[usize]) -> Option<(usize, usize)> {
         let mut matching =
             indices.iter().copied().filter(|at| self.filter.matches(&changes[*at].key, changes[*at].kind));
         let first = matching.next()?;
@@ -106,12 +106,25 @@ pub(super) enum Next {
     NoCapacity(usize),
 }
 
+/// The matching changes up to a revision.
+pub(super) struct Publication {
+    /// Complete revisions with their items.
+    pub(super) read: Vec<Arc<SharedChange>>,
+    /// The later changes, which were too large for the shared read.
+    pub(super) unread: Vec<Change>,
+    pub(super) upto: Revision,
+    /// The size to which the buffer shrinks afterwards.
+    pub(super) capacity: usize,
+}
+
 #[derive(Default)]
 pub(super) struct Watchers {
     all: HashMap<u64, Watcher>,
     index: RangeIndex,
     next_id: u64,
-    /// The changes that match at least one watch, in order.
+    /// The number of watches that request previous items.
+    wanting_previous: usize,
+    /// The changes that match at least one watch of any thread, in order.
     buffer: VecDeque<Arc<SharedChange>>,
     /// The sequence number of the first buffered change.
     first: u64,
@@ -122,6 +135,10 @@ pub(super) struct Watchers {
     matched: Revision,
     /// The revision up to which each matching change is either buffered or marked as unbuffered for its watches.
     published: Revision,
+    /// Whether a watch matches one of the changes of the next publication.
+    has_matches: bool,
+    /// A publication that the watches have not been marked for yet.
+    announced: Option<Arc<Publication>>,
     /// The number of the last replica fault that these watches have been closed for, or that preceded them.
     rebuild: Option<u64>,
     /// Whether this node may be out of date.
@@ -133,27 +150,36 @@ pub(super) struct Watchers {
 }
 
 impl Watchers {
-    /// Resets to an empty state at revision `newest` after the replica fault with the number `rebuild`.
-    pub(super) fn reset(&mut self, newest: Revision, rebuild: Option<u64>) {
-        *self = Watchers { next_id: self.next_id, matched: newest, published: newest, rebuild, ..Watchers::default() };
+    /// Creates an empty state at revision `newest`, after the replica fault with the number `rebuild`.
+    pub(super) fn new(newest: Revision, rebuild: Option<u64>, is_stale: bool) -> Watchers {
+        Watchers { matched: newest, published: newest, rebuild, is_stale, ..Watchers::default() }
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.all.len()
+    /// Creates an empty state at the same point of the feed.
+    pub(super) fn for_another_thread(&self) -> Watchers {
+        Watchers { matched: self.matched, ..Watchers::new(self.published(), self.rebuild, self.is_stale) }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    /// Returns an upper bound on the size of the buffer once the last publication has been delivered.
     pub(super) fn buffered_bytes(&self) -> usize {
-        self.bytes
+        let Some(announced) = &self.announced else { return self.bytes };
+        (self.bytes + announced.read.iter().map(|change| change.bytes()).sum::<usize>()).min(announced.capacity)
     }
 
+    /// Returns the revision of the last publication, even if that has not been delivered yet.
     pub(super) fn published(&self) -> Revision {
-        self.published
+        self.announced.as_ref().map_or(self.published, |announced| announced.upto.max(self.published))
     }
 
     /// Adds a watch for the changes after `from`. The watch uses catch-up reads for changes matched before it was
     /// added.
     pub(super) fn add(&mut self, spec: Arc<WatchSpec>, from: Revision, waker: Waker) -> u64 {
         self.next_id += 1;
+        self.wanting_previous += usize::from(spec.previous);
         self.index.add(self.next_id, spec.filter.ranges());
         let watcher = Watcher {
             spec,
@@ -170,42 +196,59 @@ impl Watchers {
     pub(super) fn remove(&mut self, id: u64) {
         self.awaited.remove(&id);
         if let Some(watcher) = self.all.remove(&id) {
+            self.wanting_previous -= usize::from(watcher.spec.previous);
             self.index.remove(id, watcher.spec.filter.ranges());
         }
     }
 
-    /// Filters the changes up to `upto`, retaining those that match a watch. Returns whether a matching watch requests
-    /// previous items.
-    pub(super) fn retain_matching(&mut self, changes: &mut Vec<Change>, upto: Revision) -> bool {
+    /// Sets the flags of those changes up to `upto` that match a watch. Returns whether a matching watch requests
+    /// previous items. The search for each change ends at the first such watch.
+    pub(super) fn mark_matching(&mut self, changes: &[Change], upto: Revision, are_matching: &mut [bool]) -> bool {
         self.matched = self.matched.max(upto);
-        let (mut are_matching, mut previous) = (vec![false; changes.len()], false);
+        let (mut has_matches, mut previous) = (false, false);
         for (ids, indices) in self.index.candidates(changes.iter().map(|change| &change.key[..])) {
-            let specs: Vec<&WatchSpec> = ids.iter().map(|id| &*self.all[id].spec).collect();
-            for (at, change) in indices.iter().map(|at| (*at, &changes[*at])) {
-                are_matching[at] =
-                    are_matching[at] || specs.iter().any(|spec| spec.filter.matches(&change.key, change.kind));
+            let specs = || ids.iter().map(|id| &*self.all[id].spec);
+            let matches = |spec: &WatchSpec, at: usize| spec.filter.matches(&changes[at].key, changes[at].kind);
+            for at in indices.iter().copied().filter(|at| specs().any(|spec| matches(spec, *at))) {
+                (are_matching[at], has_matches) = (true, true);
             }
-            previous =
-                previous || specs.iter().any(|spec| spec.previous && spec.matching_span(changes, &indices).is_some());
+            let wants_previous = |spec: &WatchSpec| spec.previous && indices.iter().any(|at| matches(spec, *at));
+            previous = previous || (self.wanting_previous > 0 && specs().any(wants_previous));
         }
-        let mut are_matching = are_matching.into_iter();
-        changes.retain(|_| are_matching.next() == Some(true));
+        self.has_matches = has_matches;
         previous
     }
 
-    /// Publishes the matching changes up to `upto`. `read` holds complete revisions with their items, and `unread`
-    /// holds the later changes that were too large for the shared read. The buffer then shrinks to `capacity` bytes.
-    pub(super) fn publish(&mut self, read: Vec<Change>, unread: &[Change], upto: Revision, capacity: usize) {
+    /// Publishes the changes that were last [matched](Self::mark_matching). Marking their watches takes time for each
+    /// one, so that is left to [`Self::deliver`], which their own thread calls.
+    pub(super) fn announce(&mut self, publication: Arc<Publication>) {
+        self.deliver();
+        if std::mem::take(&mut self.has_matches) {
+            self.announced = Some(publication);
+        } else {
+            self.append(&publication);
+        }
+    }
+
+    /// Marks the watches that match the announced changes.
+    pub(super) fn deliver(&mut self) {
+        let Some(publication) = self.announced.take() else { return };
         let next = self.first + self.buffer.len() as u64;
+        let read: Vec<&Change> = publication.read.iter().map(|change| &***change).collect();
         self.notify(&read, |watcher, first, last| {
             let (start, end) = (next + first as u64, next + last as u64 + 1);
             let before = if watcher.pending.is_empty() { start..end } else { watcher.pending.clone() };
             watcher.pending = before.start.min(start)..before.end.max(end);
         });
-        self.bytes += read.iter().map(Change::bytes).sum::<usize>();
-        self.buffer.extend(SharedChange::all(read));
-        self.leave_unbuffered(unread);
-        while self.bytes > capacity
+        self.leave_unbuffered(&publication.unread);
+        self.append(&publication);
+    }
+
+    /// Adds changes to the buffer. All threads buffer the same ones, so that together they stay within the capacity.
+    fn append(&mut self, Publication { read, upto, capacity, .. }: &Publication) {
+        self.bytes += read.iter().map(|change| change.bytes()).sum::<usize>();
+        self.buffer.extend(read.iter().cloned());
+        while self.bytes > *capacity
             && let Some(oldest) = self.buffer.pop_front()
         {
             (self.first, self.bytes, self.evicted) = (self.first + 1, self.bytes - oldest.bytes(), oldest.revision);
@@ -213,21 +256,29 @@ impl Watchers {
         if self.buffer.capacity() > 4 * self.buffer.len() {
             self.buffer.shrink_to_fit();
         }
-        self.published = self.published.max(upto);
-        for (id, _) in self.awaited.extract_if(.., |_, revision| *revision <= upto) {
+        self.published = self.published.max(*upto);
+        for (id, _) in self.awaited.extract_if(.., |_, revision| *revision <= *upto) {
             self.wakes.push(self.all[&id].waker.clone());
         }
     }
 
+    /// Returns whether there are changes to deliver or watches to wake.
+    pub(super) fn has_work(&self) -> bool {
+        self.announced.is_some() || !self.wakes.is_empty()
+    }
+
     /// Makes the watches that match these changes read them on their own, as well as any watch that is added later.
     pub(super) fn leave_unbuffered(&mut self, changes: &[Change]) {
+        self.deliver();
         self.matched = changes.last().map_or(self.matched, |last| self.matched.max(last.revision));
-        self.notify(changes, |watcher, _, last| watcher.unbuffered = watcher.unbuffered.max(changes[last].revision));
+        self.notify(&Vec::from_iter(changes), |watcher, _, last| {
+            watcher.unbuffered = watcher.unbuffered.max(changes[last].revision);
+        });
     }
 
     /// Calls `mark` for each watch with the indices of its first and last matching change. A watch with several ranges
     /// may be marked several times.
-    fn notify(&mut self, changes: &[Change], mark: impl Fn(&mut Watcher, usize, usize)) {
+    fn notify(&mut self, changes: &[&Change], mark: impl Fn(&mut Watcher, usize, usize)) {
         for (ids, indices) in self.index.candidates(changes.iter().map(|change| &change.key[..])) {
             for id in ids {
                 let Some(watcher) = self.all.get_mut(id) else { continue };
@@ -249,6 +300,7 @@ impl Watchers {
     /// Skips the changes up to `revision`, which the feed could not read. Each watch reads them on its own and gets an
     /// error if they have been compacted (WATCH-1).
     pub(super) fn skip_to(&mut self, revision: Revision) {
+        self.deliver();
         for watcher in self.all.values_mut() {
             watcher.catch_up(self.published);
             watcher.unbuffered = watcher.unbuffered.max(revision);

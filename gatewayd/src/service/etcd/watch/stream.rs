@@ -25,6 +25,9 @@ const CATCH_UP_PAGES_MAX: usize = 32;
 /// Maximum number of compacted watches whose ids a stream remembers.
 const COMPACTED_IDS_MAX: usize = 1024;
 
+/// The caller's credentials are checked again after this time, because they may have expired. Reads do the same.
+const CREDENTIALS_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The next thing that a stream has to do.
 enum Work {
     Request(Result<(RequestUnion, History), EtcdError>),
@@ -37,6 +40,8 @@ enum Work {
 pub(super) struct WatchStream {
     service: Arc<EtcdService>,
     caller: Caller,
+    /// The time until which the credentials of the caller need no further check.
+    checked_until: Instant,
     requests: Requests,
     /// The open watches. They are boxed because most streams have only one, and the table has spare slots.
     watches: HashMap<i64, Box<Watch>>,
@@ -61,6 +66,7 @@ impl WatchStream {
         WatchStream {
             service,
             caller,
+            checked_until: Instant::now(),
             requests,
             watches: HashMap::new(),
             compacted: BTreeSet::new(),
@@ -230,8 +236,13 @@ impl WatchStream {
             Some(rest) => Some(Box::pin(watch.continue_revision(&self.service, rest)).await?),
             None => watch.next_message(&self.service, until, &self.catch_up_slots).await?,
         };
-        if message.is_some() || watch.policy_version != self.service.router.access.version() {
-            watch.reauthorize(&self.service.router, &self.caller).await?;
+        // ACCESS-1: a permission changes only with the policy.
+        let now = Instant::now();
+        if watch.policy_version != self.service.router.access.version()
+            || (message.is_some() && now >= self.checked_until)
+        {
+            Box::pin(watch.reauthorize(&self.service.router, &self.caller)).await?;
+            self.checked_until = now + CREDENTIALS_INTERVAL;
         }
         let Some(Message { events, shared, capacity, upto, part }) = message else { return Ok(None) };
         if upto.revision > watch.from {

@@ -161,11 +161,30 @@ impl Freshness {
         if self.stale { Consistency::Stale } else { Consistency::Linearizable }.into()
     }
 
-    /// Prints a note if the result of a stale read may be several seconds old.
-    pub fn warn_if_stale(&self, age_ms: Option<u64>) {
+    /// Prints the age of a result with `--max-staleness`, and with `--stale` if it may be several seconds old.
+    pub fn report_age(&self, age_ms: Option<u64>) {
         const WARN_AGE_MS: u64 = 3_000;
-        if let Some(ms @ WARN_AGE_MS..) = age_ms.filter(|_| self.stale) {
-            output::to_stderr(&format!("note: the node was last known to be up to date {} s ago\n", ms / 1000));
+        let note = match age_ms {
+            Some(ms) if self.max_staleness.is_some() => format!("note: the data is at most {ms} ms old\n"),
+            Some(ms @ WARN_AGE_MS..) if self.stale => {
+                format!("note: the node was last known to be up to date {} s ago\n", ms / 1000)
+            }
+            _ => return,
+        };
+        output::to_stderr(&note);
+    }
+
+    /// Restates a node's rejection of the staleness limit in terms of these options, instead of the API's parameters.
+    pub fn explain(failure: Failure) -> Failure {
+        const PARAMETER: &str = "max_staleness_ms";
+        match failure {
+            Failure::Api(error) if error.code == ErrorCode::NotReady && error.message.contains(PARAMETER) => {
+                let remedy = "Use another node with --endpoint, increase --max-staleness, or replace it with --stale \
+                              to read whatever this node has.";
+                let message = error.message.replace(PARAMETER, "--max-staleness");
+                Failure::Api(ApiError { message, ..error }.with_remedy(remedy))
+            }
+            failure => failure,
         }
     }
 
@@ -199,8 +218,8 @@ impl Get {
                 request.timeout_ms = timeout_ms;
                 async move { Connection::kv(channel).get(request).await }
             });
-            let response = call.await?.into_inner();
-            self.freshness.warn_if_stale(response.age_ms);
+            let response = call.await.map_err(|error| Freshness::explain(error.into()))?.into_inner();
+            self.freshness.report_age(response.age_ms);
             response.item
         };
         let Some(item) = found else {

@@ -13,6 +13,7 @@ use mareedb_api::rest::{CountAnswer, Order};
 use mareedb_api::{ErrorCode, v1};
 use mareedb_client::Repeat;
 use mareedb_client::{Connection, Error};
+use serde::Serialize;
 use std::ffi::OsString;
 use std::future::{Future, pending};
 use std::os::unix::ffi::OsStringExt;
@@ -22,6 +23,15 @@ use tonic::Streaming;
 
 const MIXED_NOTE: &str = "note: the result is not a snapshot, because a group has lost its majority. It may include a \
                           write without an earlier one.\n";
+
+/// A JSON document with a mark if it is not part of a snapshot.
+#[derive(Serialize)]
+struct Marked<T> {
+    #[serde(flatten)]
+    document: T,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    mixed_revisions: bool,
+}
 
 /// List the keys with a prefix.
 #[derive(Args)]
@@ -68,7 +78,7 @@ impl Scan {
             return count(&connection, &request, &self.freshness, format).await;
         }
         let (mut page, mut pages) = open(&connection, &request).await?;
-        self.freshness.warn_if_stale(page.as_ref().and_then(|page| page.age_ms));
+        self.freshness.report_age(page.as_ref().and_then(|page| page.age_ms));
         let (mut pages_shown, mut is_mixed) = (0_u64, false);
         let mut leader: Pin<Box<dyn Future<Output = String>>> = Box::pin(pending());
         while let Some(current) = page {
@@ -77,7 +87,7 @@ impl Scan {
                 output::to_stderr(MIXED_NOTE);
             }
             for item in &current.items {
-                self.show(item, format)?;
+                self.show(item, is_mixed, format)?;
             }
             if advance(&mut request, &current) {
                 return Ok(Exit::Success);
@@ -112,12 +122,12 @@ impl Scan {
         Ok(Exit::Success)
     }
 
-    fn show(&self, item: &v1::Item, format: Format) -> Result<Exit, Failure> {
+    fn show(&self, item: &v1::Item, mixed_revisions: bool, format: Format) -> Result<Exit, Failure> {
         let key = || readable(&item.key);
         match format {
             Format::Table if self.keys_only => output::line(&key()),
             Format::Table => output::line(&format!("{}\t{}", key(), readable(&item.value))),
-            Format::Json => output::line(&output::compact(&document(item)?)?),
+            Format::Json => output::line(&output::compact(&Marked { document: document(item)?, mixed_revisions })?),
         }
     }
 }
@@ -132,14 +142,16 @@ async fn count(
         let request = v1::RangeRequest { timeout_ms, ..request.clone() };
         async move { Connection::kv(channel).count(request).await }
     });
-    let counted = counted.await?.into_inner();
-    freshness.warn_if_stale(counted.age_ms);
+    let counted = counted.await.map_err(|error| Freshness::explain(error.into()))?.into_inner();
+    freshness.report_age(counted.age_ms);
     if counted.mixed_revisions {
         output::to_stderr(MIXED_NOTE);
     }
     match format {
         Format::Table => output::line(&counted.count.to_string()),
-        Format::Json => output::json(&CountAnswer::from(counted)),
+        Format::Json => {
+            output::json(&Marked { mixed_revisions: counted.mixed_revisions, document: CountAnswer::from(counted) })
+        }
     }
 }
 
@@ -172,7 +184,7 @@ async fn open(
             }
         })
         .await
-        .map_err(Failure::from)
+        .map_err(|error| Freshness::explain(error.into()))
 }
 
 /// Resumes the scan on the next endpoint, unless `failure` would also occur there.

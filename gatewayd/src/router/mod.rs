@@ -21,6 +21,7 @@ mod read_closed;
 mod read_index;
 mod scan;
 mod shared_leases;
+mod stale_snapshot;
 mod staleness;
 mod tickets;
 pub(crate) mod trace;

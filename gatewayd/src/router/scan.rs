@@ -1,7 +1,8 @@
 //! Reads ranges, and merges the pages that several partitions return for one.
 
+use super::stale_snapshot::Agreement;
 use super::{Authorized, Freshness, RETRY_DELAY, Router, is_outdated, outdated};
-use crate::auth::{Caller, ReadConsistency};
+use crate::auth::Caller;
 use crate::limits::admission::Kind;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
@@ -63,8 +64,8 @@ impl Router {
     }
 
     /// Reads a range in a split cluster. All partitions are read at one revision, so this page and the following ones
-    /// form a consistent snapshot. A new snapshot requires leaders. Without them, a read with bounded staleness uses an
-    /// earlier snapshot, and a stale read returns the latest state of each replica.
+    /// form a consistent snapshot. A new snapshot requires leaders. Without them, a read that may be stale uses an earlier
+    /// snapshot. If there is none, a stale read returns the latest state of each replica.
     async fn scan(
         &self,
         query: &Authorized<Query>,
@@ -91,10 +92,7 @@ impl Router {
             if let Some(result) = self.unless_majority_lost(ranges, snapshot()).await {
                 return result;
             }
-            let oldest = self.clocks(ranges, ReadConsistency::Local, deadline).await?.into_iter().min();
-            let mut page = self.scan_at(query, scan, (scan.revision, freshness), deadline).await?;
-            page.response.revision = scan.revision.or(oldest).unwrap_or_default();
-            return Ok(RangePage { is_mixed: true, ..page });
+            return self.scan_during_outage(query, scan, deadline).await;
         }
         // PART-6: replicas that are each fresh enough could still show a write without an earlier one.
         let max_age = freshness.max_age().filter(|_| scan.revision.is_none());
@@ -111,13 +109,34 @@ impl Router {
         snapshot().await.map_err(|error| freshness.final_error(error))
     }
 
+    /// Reads a stale range without the groups that have lost their majority, as a snapshot if possible.
+    async fn scan_during_outage(
+        &self,
+        query: &Authorized<Query>,
+        scan: &Sorted,
+        deadline: Instant,
+    ) -> Result<RangePage, ApiError> {
+        let lowest = match self.agreement(&[(scan.start.clone(), scan.end.clone())], deadline).await? {
+            Agreement::At(revision, age) if scan.revision.is_none() => {
+                match self.scan_at(query, scan, (Some(revision), Freshness::Stale), deadline).await {
+                    Err(error) if error.code == ErrorCode::RevisionCompacted => revision,
+                    result => return result.map(|page| RangePage { age, ..page }),
+                }
+            }
+            Agreement::At(revision, _) | Agreement::Mixed(revision) => revision,
+        };
+        let mut page = self.scan_at(query, scan, (scan.revision, Freshness::Stale), deadline).await?;
+        page.response.revision = scan.revision.unwrap_or(lowest);
+        Ok(RangePage { is_mixed: true, ..page })
+    }
+
     /// Returns a revision that covers all acknowledged writes. A ticket is closed only in the partitions that a page
     /// reaches.
     async fn scan_revision(&self, ranges: &[(Bytes, Bytes)], deadline: Instant) -> Result<Revision, ApiError> {
         // While this file exists, the oldest clock is used. This verifies that tests detect the resulting anomalies.
         #[cfg(feature = "faults")]
         if std::path::Path::new(&self.config.server.data_dir).join("scans-unsynchronized").exists() {
-            let clocks = self.clocks(ranges, ReadConsistency::Linearizable, deadline).await?;
+            let clocks = self.clocks(ranges, crate::auth::ReadConsistency::Linearizable, deadline).await?;
             return Ok(clocks.into_iter().min().unwrap_or_default());
         }
         match self.uses_tickets() {

@@ -8,13 +8,26 @@ use std::time::Duration;
 /// Maximum number of items requested per page.
 const PAGE_ITEMS: u64 = 10_000;
 
-/// The items of a range at one revision.
+/// The items of a range at one revision. Only a stale read may mix revisions, which [`RangeRead`] reports.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct List {
     /// The items, in the requested order.
     pub items: Vec<v1::Item>,
     /// The revision that was read. A watch can start from it.
     pub revision: u64,
+}
+
+/// The items of a range, and how current they are.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct RangeRead {
+    /// The items and their revision.
+    pub list: List,
+    /// Whether the items are not a snapshot, so that a write may appear without an earlier one. This happens only to
+    /// stale reads during an outage. A watch from the list's revision still misses nothing.
+    pub mixed_revisions: bool,
+    /// An upper bound on the staleness of the items, if the read was not linearizable and the node knows one.
+    pub age: Option<Duration>,
 }
 
 /// A builder for a put. Awaiting it sends the request and returns the revision of the write.
@@ -156,20 +169,31 @@ impl Client {
     ///
     /// # Errors
     /// Returns an [`Error`] if the request fails.
-    pub async fn list_by(&self, mut request: v1::RangeRequest) -> Result<List, Error> {
-        let (mut list, limit) = (List::default(), request.limit);
-        loop {
-            request.limit = if limit == 0 { PAGE_ITEMS } else { PAGE_ITEMS.min(limit - list.items.len() as u64) };
-            if request.limit == 0 {
-                return Ok(list);
+    pub async fn list_by(&self, request: v1::RangeRequest) -> Result<List, Error> {
+        Ok(self.read_range(request).await?.list)
+    }
+
+    /// Reads a range like [`Self::list_by`], and also reports how current it is.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if the request fails.
+    pub async fn read_range(&self, mut request: v1::RangeRequest) -> Result<RangeRead, Error> {
+        let limit = if request.limit == 0 { u64::MAX } else { request.limit };
+        request.limit = PAGE_ITEMS.min(limit);
+        let mut all = self.read_page(&mut request).await?;
+        let mut is_done = all.list.items.is_empty();
+        while !is_done && (all.list.items.len() as u64) < limit {
+            request.limit = PAGE_ITEMS.min(limit - all.list.items.len() as u64);
+            let page = self.read_page(&mut request).await?;
+            if all.mixed_revisions {
+                // Each page has its own revision and age, and a later one may come from an older replica.
+                all.list.revision = all.list.revision.min(page.list.revision);
+                all.age = all.age.zip(page.age).map(|(earlier, later)| earlier.max(later));
             }
-            let page = self.next_page(&mut request).await?;
-            list.revision = page.revision;
-            if page.items.is_empty() {
-                return Ok(list);
-            }
-            list.items.extend(page.items);
+            is_done = page.list.items.is_empty();
+            all.list.items.extend(page.list.items);
         }
+        Ok(all)
     }
 
     /// Reads the next page of a range from any node and advances `request` past it. An empty page marks the end.
@@ -177,13 +201,21 @@ impl Client {
     /// # Errors
     /// Returns an [`Error`] if the request fails.
     pub async fn next_page(&self, request: &mut v1::RangeRequest) -> Result<List, Error> {
+        Ok(self.read_page(request).await?.list)
+    }
+
+    /// Reads a page like [`Self::next_page`], and also reports how current it is.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if the request fails.
+    pub async fn read_page(&self, request: &mut v1::RangeRequest) -> Result<RangeRead, Error> {
         let first = self.connection.call(Repeat::Read, |channel, timeout_ms| {
             let request = v1::RangeRequest { timeout_ms, ..request.clone() };
             async move { Connection::kv(channel).range(request).await?.into_inner().message().await }
         });
-        let v1::RangeResponse { items, revision, mixed_revisions, .. } = first.await?.unwrap_or_default();
+        let v1::RangeResponse { items, revision, mixed_revisions, age_ms } = first.await?.unwrap_or_default();
         continue_after(request, if mixed_revisions { 0 } else { revision }, items.last());
-        Ok(List { items, revision })
+        Ok(RangeRead { list: List { items, revision }, mixed_revisions, age: age_ms.map(Duration::from_millis) })
     }
 }
 

@@ -37,7 +37,7 @@ pub use attempts::Repeat;
 pub use connection::{Connection, idempotency_key};
 pub use credentials::Credentials;
 pub use error::Error;
-pub use kv::{List, Put, continue_after};
+pub use kv::{List, Put, RangeRead, continue_after};
 pub use lease::Lease;
 pub use lock::Lock;
 pub use mareedb_api::{ApiError, ErrorCode, time, v1};

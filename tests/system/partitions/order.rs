@@ -1,7 +1,9 @@
 //! Tests that revisions follow real time across partitions, although the nodes' clocks differ (PART-6).
 
 use super::{are_stable, await_partitions, client_at, run_ok};
-use crate::support::{TIMEOUT, healthy, healthy_three, poll_until, put_file, server_with_faults, test_cluster_of};
+use crate::support::{
+    TIMEOUT, healthy, healthy_three, poll_until, put_file, run, server_with_faults, test_cluster, test_cluster_of,
+};
 use mareedb_api::v1;
 use mareedb_client::{Client, Event, prefix};
 use mareedb_testbed::cluster::Node;
@@ -125,13 +127,52 @@ async fn part_6_without_a_quorum_a_range_with_bounded_staleness_is_a_snapshot() 
     assert!((elapsed_ms..3_600_000).contains(&age), "{age}");
     let rejected = node.client().get("/v1/kv?max_staleness_ms=1&timeout_ms=300").await.unwrap().json();
     assert_eq!(rejected["code"], "NOT_READY", "{rejected}");
-    assert_eq!(read(&stale).await.items.len(), 4);
-    for query in ["consistency=stale", "consistency=stale&count=true"] {
-        assert!(age_ms(node, query).await.is_some() && is_mixed(node, query).await, "{query}");
+    // The write to y is left out, because the node cannot know whether partition 1 had a write before it.
+    let snapshot = client.read_range(stale).await.unwrap();
+    assert_eq!(Vec::from_iter(snapshot.list.items.iter().map(|item| item.key.clone())), ["a", "b", "z"]);
+    assert!(!snapshot.mixed_revisions && snapshot.age.unwrap().as_millis() >= elapsed_ms.into(), "{snapshot:?}");
+    for query in ["consistency=stale", "consistency=stale&count=true", "max_staleness_ms=3600000"] {
+        assert!(age_ms(node, query).await.is_some() && !is_mixed(node, query).await, "{query}");
     }
-    assert!(!is_mixed(node, "max_staleness_ms=3600000").await);
-    assert!(run_ok(node, &["scan", "--stale"]).contains("not a snapshot"));
-    assert!(run_ok(node, &["scan", "--stale", "--count"]).contains("not a snapshot"));
+    assert!(!run_ok(node, &["scan", "--stale", "-o", "json"]).contains("mixed_revisions"));
+    for command in [&["scan"][..], &["scan", "--count"]] {
+        assert!(run_ok(node, &[command, &["--max-staleness", "1h"]].concat()).contains("note: the data is at most"));
+    }
+    for command in [&["scan"][..], &["scan", "--count"], &["get", "a"]] {
+        let text = run(node, &[command, &["--max-staleness", "1ms", "--timeout", "1s"]].concat(), 1);
+        assert!(text.contains("replace it with --stale") && !text.contains("max_staleness_ms"), "{text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stale_range_whose_partitions_retain_no_common_revision_is_marked() {
+    let mut testbed = healthy(test_cluster(3, "[storage]\nhistory_ms = 1000\n")).await;
+    let [node, others @ ..] = &mut testbed.cluster.nodes[..] else { unreachable!() };
+    run_ok(node, &["partition", "split", "m"]);
+    await_partitions(node, "the split", |all| all.len() == 2 && are_stable(all)).await;
+    let client = client_at(node);
+    client.put("z", "1").await.unwrap();
+    let revision = client.put("a", "1").await.unwrap();
+    // Partition 2 stays idle until partition 1 has dropped a later revision.
+    poll_until(async || {
+        client.put("a", "2").await.unwrap();
+        let read = node.client().get(&format!("/v1/kv/a?consistency=stale&revision={revision}")).await.unwrap();
+        (read.status == 410).then_some(()).ok_or(format!("{read:?}"))
+    })
+    .await;
+    others.iter_mut().for_each(|node| node.kill9().unwrap());
+
+    let stale = v1::RangeRequest { consistency: v1::Consistency::Stale.into(), ..Default::default() };
+    poll_until(async || {
+        let read = client.read_range(stale.clone()).await.map_err(|error| error.to_string())?;
+        (read.mixed_revisions && read.list.items.len() == 2).then_some(()).ok_or(format!("{read:?}"))
+    })
+    .await;
+    assert!(is_mixed(node, "consistency=stale").await && is_mixed(node, "consistency=stale&count=true").await);
+    for (options, marks) in [(&[][..], 2), (&["--count"], 1)] {
+        let text = run_ok(node, &[&["scan", "--stale", "-o", "json"], options].concat());
+        assert!(text.contains("not a snapshot") && text.matches("mixed_revisions").count() == marks, "{text}");
+    }
 }
 
 /// Returns whether a range of all keys reports that it is not a snapshot.

@@ -80,7 +80,7 @@ async fn check_other_partitions(node: &Node) {
     lease.revoke().await.unwrap();
     assert_eq!(client.get("y").await.unwrap(), None);
 
-    // The key is newer than anything in partition 2, and is on the list's second page.
+    // The key is newer than anything in partition 2, so a stale list that includes that partition leaves it out.
     let revision = client.put("u", "1").await.unwrap();
     poll_until(async || {
         let error = stale_read(node, "n", revision).await.unwrap_err();
@@ -93,8 +93,11 @@ async fn check_other_partitions(node: &Node) {
         let consistency = v1::Consistency::Stale.into();
         let mut request = v1::RangeRequest { start: "o".into(), consistency, limit: 1, ..Default::default() };
         let pages = [client.next_page(&mut request).await.unwrap(), client.next_page(&mut request).await.unwrap()];
-        let keys = pages.map(|page| page.items[0].key.clone());
-        (keys == ["o", "u"]).then_some(()).ok_or(format!("{keys:?}"))
+        let keys = pages.each_ref().map(|page| page.items.first().map(|item| item.key.clone()));
+        let is_snapshot = pages[0].revision == pages[1].revision && pages[0].revision < revision;
+        (is_snapshot && keys[0] == Some("o".into()) && keys[1] != Some("u".into()))
+            .then_some(())
+            .ok_or(format!("{pages:?}"))
     })
     .await;
 

@@ -2,7 +2,8 @@
 //!
 //! Each reservation names the limit that the total must stay within. Those with the same limit are served in the order
 //! of their arrival, and those with a higher limit go first. Callers give small messages a higher limit, so that they
-//! pass large ones. Released bytes are handed to the next waiter, so a task that is not being polled delays no other.
+//! pass large ones (BODY-2). Released bytes are handed to the next waiter, so a task that is not being polled delays no
+//! other.
 
 use mareedb_planted::planted;
 use parking_lot::Mutex;

@@ -4,6 +4,7 @@ mod backup;
 mod disk_space;
 mod expiry;
 mod history;
+mod large_reads;
 mod locks;
 mod programs;
 mod slots;

@@ -281,7 +281,7 @@ async fn responses_that_are_not_read_are_limited_in_memory_and_time() {
             error.is_some_and(|error| error.code == ErrorCode::Overloaded && error.message.contains("not read"))
         });
         let rejected = rejected.count();
-        // One connection may use a quarter of the memory budget.
+        // One connection may use a quarter of the memory budget. The other requests wait in vain.
         assert!((224..=246).contains(&rejected), "{rejected} requests were rejected");
         assert!(results.iter().all(Result::is_err), "a response arrived although the flow-control window was zero");
     };

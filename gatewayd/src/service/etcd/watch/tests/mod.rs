@@ -335,6 +335,7 @@ async fn watches_served_at_once() -> usize {
     served
 }
 
+/// WATCH-9
 #[tokio::test]
 async fn watch_9_events_wait_for_memory_before_they_are_encoded() {
     let served = watches_served_at_once().await;

@@ -1,5 +1,6 @@
 //! The threads of consensusd (ADR 63). Each has a single-threaded runtime, so a task never changes its thread.
 
+use futures::future::BoxFuture;
 use mareedb_ipc::world::is_simulated;
 use std::cell::Cell;
 use std::io;
@@ -77,17 +78,19 @@ impl Thread {
     }
 
     /// Runs a task on this thread and returns its result. If the caller is cancelled, a task on another thread is not.
-    pub async fn run<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> T {
+    pub fn run<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> BoxFuture<'static, T> {
         if self.is_current() {
-            return task.await;
+            return Box::pin(task);
         }
         let (sender, result) = oneshot::channel();
         self.spawn(async move { drop(sender.send(task.await)) });
-        match result.await {
-            Ok(result) => result,
-            // The process is exiting.
-            Err(_) => std::future::pending().await,
-        }
+        Box::pin(async {
+            match result.await {
+                Ok(result) => result,
+                // The process is exiting.
+                Err(_) => std::future::pending().await,
+            }
+        })
     }
 }
 

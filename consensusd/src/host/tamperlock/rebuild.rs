@@ -148,8 +148,9 @@ impl ChainHandler<'_> {
         tracing::warn!(group = %group.id, %from, "rebuilding the local replica");
         let fetch = SnapshotFetch::new(from, quarantine.clone());
         self.tamperlock.chain_mut(group.id).rebuild.fetch = Some(fetch.clone());
-        let group = group.clone();
-        self.io.events.spawn(async move {
+        // The replica's ring orders these requests before its drop, so they cannot affect the group's next replica.
+        let group = Group { link: replica.link().clone(), ..group.clone() };
+        self.io.events.spawn_on(&replica.thread().clone(), async move {
             let fetched = fetch.run(&group, &replica).await;
             Event::Chain(group.id, ChainEvent::Fetched(fetched))
         });

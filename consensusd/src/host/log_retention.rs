@@ -63,7 +63,7 @@ pub(super) fn is_log_too_large(io: &Io, size: u64, entries: u64) -> bool {
 /// `logs` logs. Entries are purged once a snapshot covers them.
 pub(super) fn trim_log(io: &Io, replica: &Replica, logs: usize) {
     let retain = io.config.storage.log_retain_bytes;
-    let files = io.storage_status_page.get(Gauge::LogFileBytes);
+    let files = io.storage_status_page.get(Gauge::LargestLogBytes);
     let log = replica.log();
     let mut share = retain / logs as u64;
     if files > retain {

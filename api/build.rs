@@ -20,6 +20,9 @@ const DOCUMENTS: [&str; 7] = [
 /// permission.
 const REQUESTS: [&str; 8] =
     ["AuthChange", "UserChange", "RoleChange", "TokenChange", "Rights", "Policy", "User", "Role"];
+/// The starts of the names of the etcd API's methods that release 0.3.0 did not have.
+const ADDED_ETCD_METHODS: &[&str] =
+    &["RangeStream", "AuthEnable", "AuthDisable", "User", "Role", "Member", "MoveLeader", "Snapshot", "Hash"];
 const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize, schemars::JsonSchema)] #[serde(default)]";
 
 /// Returns the `rest::fields` module that encodes `field` in JSON and the type that has its schema, or `None` if
@@ -100,10 +103,13 @@ fn compile_native() -> Result<(), Box<dyn Error>> {
 fn compile_etcd() -> Result<(), Box<dyn Error>> {
     let mut descriptors = parse("etcd", &["kv", "watch", "lease", "cluster", "auth", "lock", "election"])?;
     // A new method would break programs that implement the server trait of release 0.3.0.
+    let is_added = |name: &str| name != "MemberList" && ADDED_ETCD_METHODS.iter().any(|start| name.starts_with(start));
     for service in descriptors.file.iter_mut().flat_map(|file| &mut file.service) {
-        service.method.retain(|method| !["RangeStream", "Snapshot", "Hash", "HashKV"].contains(&method.name()));
+        service.method.retain(|method| !is_added(method.name()));
     }
-    let with_secrets = [".etcdserverpb.AuthenticateRequest", ".etcdserverpb.AuthenticateResponse"];
+    let with_secrets =
+        ["AuthenticateRequest", "AuthenticateResponse", "AuthUserAddRequest", "AuthUserChangePasswordRequest"]
+            .map(|name| format!(".etcdserverpb.{name}"));
     tonic_prost_build::configure().bytes(".").skip_debug(with_secrets).compile_fds(descriptors)?;
     Ok(())
 }

@@ -43,3 +43,17 @@ impl fmt::Debug for AuthenticateResponse {
         out.debug_struct("AuthenticateResponse").field("header", &self.header).finish_non_exhaustive()
     }
 }
+
+/// SEC-13: The debug output omits the password.
+impl fmt::Debug for AuthUserAddRequest {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("AuthUserAddRequest").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+/// SEC-13: The debug output omits the password.
+impl fmt::Debug for AuthUserChangePasswordRequest {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("AuthUserChangePasswordRequest").field("name", &self.name).finish_non_exhaustive()
+    }
+}

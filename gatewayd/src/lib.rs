@@ -139,7 +139,7 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
     let rest = serve(context.clone(), rest, rest_gate.clone());
     let grpc = serve(context.clone(), grpc, grpc_gate.clone());
     let etcd = OptionFuture::from(etcd.map(|listener| {
-        let calls = EtcdApi::new(router.clone(), services.etcd.clone());
+        let calls = EtcdApi::new(router.clone(), services.etcd.clone(), status_pages.clone());
         let health = grpc::health_routes(&router).into_axum_router();
         serve(context.clone(), listener, Gate::new(Api::Etcd { calls, health }, router.clone()))
     }));

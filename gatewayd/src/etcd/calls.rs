@@ -5,12 +5,14 @@ use super::format::{Format, Reply};
 use super::nested_txn;
 use crate::auth::Caller;
 use crate::pipeline::{Operation, operation as op};
+use crate::router::Router;
 use crate::service::etcd::{Delivery, EtcdError, EtcdService, Listed, Part};
 use Delivery::Streamed;
-use Handler::{Stream, Unary, Waiting};
+use Handler::{Action, Stream, Unary, Waiting};
 use bytes::{Buf, Bytes};
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
+use mareedb_api::ApiError;
 use prost::Message;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -28,6 +30,8 @@ pub(super) type StreamHandler = fn(Arc<EtcdService>, Caller, Messages<Bytes>) ->
 pub(super) enum Handler {
     /// Responds once, by a deadline.
     Unary(UnaryHandler),
+    /// Like [`Handler::Unary`], for an operator's action. It has an audit record, and never takes the fast path.
+    Action(UnaryHandler),
     /// Responds once, after waiting for other clients as long as necessary.
     Waiting(UnaryHandler),
     /// Responds any number of times.
@@ -45,6 +49,16 @@ pub(crate) struct Call {
 }
 
 impl Call {
+    /// Returns all calls, in the order of their indexes.
+    pub(super) fn all() -> &'static [Call] {
+        CALLS
+    }
+
+    /// Returns the call's position in the table.
+    pub(super) fn index(&self) -> usize {
+        CALLS.iter().position(|call| std::ptr::eq(call, self)).expect("every call is in the table")
+    }
+
     pub(super) fn find(format: Format, path: &str) -> Option<&'static Call> {
         match format {
             Format::Grpc => CALLS.iter().find(|call| call.method == path),
@@ -65,6 +79,13 @@ impl UnaryCall {
 
     pub(crate) fn operation(self) -> &'static Operation {
         &CALLS[self.0].operation
+    }
+
+    /// Counts a call that is rejected before it reaches its handler, and returns its status.
+    pub(crate) fn rejected(self, router: &Router, error: ApiError) -> tonic::Status {
+        let error = EtcdError::from(error);
+        router.metrics.etcd_calls.count_rejection(self.0, error.code());
+        error.into()
     }
 
     pub(super) fn parts(self) -> (&'static Call, UnaryHandler) {
@@ -216,6 +237,76 @@ static CALLS: &[Call] = &[
     call("/etcdserverpb.Maintenance/Snapshot", &["maintenance/snapshot"], op::ETCD_SNAPSHOT, Stream(snapshot)),
     call("/etcdserverpb.Maintenance/Hash", &["maintenance/hash"], op::ETCD_HASH, Unary(unary!(hash))),
     call("/etcdserverpb.Maintenance/HashKV", &["maintenance/hashkv"], op::ETCD_HASH, Unary(unary!(hash_kv))),
+    call(
+        "/etcdserverpb.Maintenance/MoveLeader",
+        &["maintenance/transfer-leadership"],
+        op::ETCD_CHANGE_CLUSTER,
+        Action(unary!(move_leader)),
+    ),
+    call(
+        "/etcdserverpb.Cluster/MemberAdd",
+        &["cluster/member/add"],
+        op::ETCD_CHANGE_CLUSTER,
+        Action(unary!(member_add)),
+    ),
+    call(
+        "/etcdserverpb.Cluster/MemberRemove",
+        &["cluster/member/remove"],
+        op::ETCD_CHANGE_CLUSTER,
+        Action(unary!(member_remove)),
+    ),
+    call(
+        "/etcdserverpb.Cluster/MemberUpdate",
+        &["cluster/member/update"],
+        op::ETCD_CHANGE_CLUSTER,
+        Action(unary!(member_update)),
+    ),
+    call(
+        "/etcdserverpb.Cluster/MemberPromote",
+        &["cluster/member/promote"],
+        op::ETCD_CHANGE_CLUSTER,
+        Action(unary!(member_promote)),
+    ),
+    call("/etcdserverpb.Auth/AuthEnable", &["auth/enable"], op::ETCD_AUTH_STATUS, Unary(unary!(auth_enable))),
+    call("/etcdserverpb.Auth/AuthDisable", &["auth/disable"], op::ETCD_AUTH_STATUS, Unary(unary!(auth_disable))),
+    call("/etcdserverpb.Auth/UserGet", &["auth/user/get"], op::ETCD_READ_USER, Unary(unary!(user_get))),
+    call("/etcdserverpb.Auth/UserList", &["auth/user/list"], op::ETCD_LIST_USERS, Action(unary!(user_list))),
+    call("/etcdserverpb.Auth/UserAdd", &["auth/user/add"], op::ETCD_CHANGE_USERS, Action(unary!(user_add))),
+    call("/etcdserverpb.Auth/UserDelete", &["auth/user/delete"], op::ETCD_CHANGE_USERS, Action(unary!(user_delete))),
+    call(
+        "/etcdserverpb.Auth/UserChangePassword",
+        &["auth/user/changepw"],
+        op::ETCD_CHANGE_USERS,
+        Action(unary!(user_change_password)),
+    ),
+    call(
+        "/etcdserverpb.Auth/UserGrantRole",
+        &["auth/user/grant"],
+        op::ETCD_CHANGE_USERS,
+        Action(unary!(user_grant_role)),
+    ),
+    call(
+        "/etcdserverpb.Auth/UserRevokeRole",
+        &["auth/user/revoke"],
+        op::ETCD_CHANGE_USERS,
+        Action(unary!(user_revoke_role)),
+    ),
+    call("/etcdserverpb.Auth/RoleGet", &["auth/role/get"], op::ETCD_READ_USER, Unary(unary!(role_get))),
+    call("/etcdserverpb.Auth/RoleList", &["auth/role/list"], op::ETCD_LIST_USERS, Action(unary!(role_list))),
+    call("/etcdserverpb.Auth/RoleAdd", &["auth/role/add"], op::ETCD_CHANGE_USERS, Action(unary!(role_add))),
+    call("/etcdserverpb.Auth/RoleDelete", &["auth/role/delete"], op::ETCD_CHANGE_USERS, Action(unary!(role_delete))),
+    call(
+        "/etcdserverpb.Auth/RoleGrantPermission",
+        &["auth/role/grant"],
+        op::ETCD_CHANGE_USERS,
+        Action(unary!(role_grant_permission)),
+    ),
+    call(
+        "/etcdserverpb.Auth/RoleRevokePermission",
+        &["auth/role/revoke"],
+        op::ETCD_CHANGE_USERS,
+        Action(unary!(role_revoke_permission)),
+    ),
 ];
 
 #[cfg(test)]
@@ -227,5 +318,6 @@ mod tests {
     fn the_table_has_exactly_the_methods_of_the_protos() {
         let served: BTreeSet<_> = CALLS.iter().map(|call| call.method).collect();
         assert_eq!(served, crate::etcd::json::methods().collect());
+        assert!(CALLS.len() <= crate::telemetry::etcd_calls::CALLS_MAX);
     }
 }

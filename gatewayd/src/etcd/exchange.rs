@@ -5,6 +5,7 @@ use super::calls::{Call, UnaryHandler};
 use super::decoder::Decoder;
 use super::format::Reply;
 use super::{EtcdApi, Format};
+use crate::auth::audit::Entry;
 use crate::grpc::decompression::Encoding;
 use crate::pipeline::RequestAuth;
 use crate::pipeline::deadline::{Deadlines, client_timeout_ms};
@@ -64,6 +65,11 @@ impl<'a> Exchange<'a> {
     /// Checks that the node has a leader if the client requires one, and that the caller may use the operation. A call
     /// with one request is checked after its body, because curl would lose an error that precedes its end.
     pub(super) async fn check(&self) -> Result<(), EtcdError> {
+        self.check_audited().await.map(drop)
+    }
+
+    /// Like [`Exchange::check`], but returns the pending audit record of an operator's action.
+    pub(super) async fn check_audited(&self) -> Result<Option<Box<Entry<'a>>>, EtcdError> {
         if self.needs_leader && !self.api.service.finds_leader().await {
             return Err(EtcdError::NoLeader);
         }
@@ -71,11 +77,11 @@ impl<'a> Exchange<'a> {
             Box::pin(self.check_cross_site()).await?;
         }
         if self.call.operation.rule == Rule::Open {
-            return Ok(());
+            return Ok(None);
         }
         let authorized = self.auth.authorize(&self.api.router, self.deadlines.execution(Instant::now()));
         // Boxed, because it is rare and would make the future of every call larger.
-        Box::pin(self.unless_leaderless(async { Ok(authorized.await.map(drop)?) })).await
+        Box::pin(self.unless_leaderless(async { Ok(authorized.await?) })).await
     }
 
     /// Waits until a queued call should fail because this node has no leader.
@@ -86,10 +92,15 @@ impl<'a> Exchange<'a> {
 
     /// Executes a unary call.
     pub(super) async fn execute(&self, handler: UnaryHandler, message: Bytes) -> Result<Listed<Reply>, EtcdError> {
-        let is_oversized = message.len() as u64 > self.api.router.config.limits.request_bytes_max;
+        let bytes = message.len() as u64;
+        let is_oversized = bytes > self.api.router.config.limits.request_bytes_max;
         let deadline = self.deadlines.execution(Instant::now());
         match self.unless_leaderless(handler(&self.api.service, &self.auth.caller, message, deadline)).await {
             Err(EtcdError::TooLarge) if is_oversized => Err(EtcdError::MessageTooLarge),
+            Err(EtcdError::NoSpace) => {
+                self.api.service.on_put_rejected(bytes);
+                Err(EtcdError::NoSpace)
+            }
             result => result,
         }
     }

@@ -4,6 +4,7 @@
 use super::calls::{Messages, StreamHandler, UnaryHandler};
 use super::decoder::{DecodeError, Decoder};
 use super::format::{Reply, http_status};
+use super::measurement::{Measurement, measure};
 use super::{Exchange, Format, Response};
 use crate::auth::Caller;
 use crate::grpc::PREFIX_BYTES;
@@ -11,6 +12,7 @@ use crate::limits::byte_budget::{BufferCapacity, ByteBudget, OVERHEAD_BYTES, tim
 use crate::limits::responses::{ResponseBody, WatchCapacity};
 use crate::limits::shutdown::Phase;
 use crate::pipeline::Admitted;
+use crate::router::Router;
 use crate::service::etcd::{EtcdError, Part};
 use crate::when_woken::WhenWoken;
 use axum::body::Body;
@@ -67,7 +69,7 @@ impl Exchange<'_> {
             };
             Ok(self.response(self.encode(reply.message).await?))
         };
-        self.api.router.metrics.measure(self.call.operation.label(), response, EtcdError::label).await
+        measure(&self.api.router, self.call, response).await
     }
 
     pub(super) async fn stream(
@@ -104,6 +106,7 @@ impl Exchange<'_> {
             encoded: Vec::new(),
             capacity: None,
             state: State::Open { replies, interruption: WhenWoken::new(interruption) },
+            measurement: Measurement::start(router.clone(), self.call),
         };
         let mut status = StatusCode::OK;
         if format == Format::Json {
@@ -209,6 +212,7 @@ struct Replies {
     /// The memory that has been reserved for them.
     capacity: Option<WatchCapacity>,
     state: State,
+    measurement: Measurement<Arc<Router>>,
 }
 
 impl Replies {
@@ -279,7 +283,10 @@ impl hyper::body::Body for Replies {
             return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.encoded).into()))));
         }
         progress.map(|()| match std::mem::replace(&mut self.state, State::Ended) {
-            State::Ending(outcome) => Some(Ok(self.format.last_frame(outcome))),
+            State::Ending(outcome) => {
+                self.measurement.set_outcome(outcome.as_ref().err());
+                Some(Ok(self.format.last_frame(outcome)))
+            }
             State::Open { .. } | State::Ended => None,
         })
     }

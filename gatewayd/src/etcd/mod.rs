@@ -4,6 +4,7 @@
 //! tonic's generated servers are not used. They would retain two buffers per stream, report errors in words that etcd
 //! clients do not know, and be compiled once for every call.
 
+mod action;
 mod calls;
 mod cross_site;
 pub mod decoder;
@@ -11,6 +12,8 @@ mod exchange;
 mod format;
 pub mod json;
 mod long_lived;
+mod measurement;
+mod metrics_page;
 pub mod nested_txn;
 mod probes;
 mod streamed;
@@ -24,6 +27,7 @@ pub use format::Format;
 pub(crate) use unary::UnaryBody;
 
 use crate::auth::Caller;
+use crate::daemons::StatusPages;
 use crate::limits::byte_budget::ByteBudget;
 use crate::limits::request_queue::RequestQueue;
 use crate::limits::responses::ResponseBody;
@@ -49,6 +53,7 @@ type Response = http::Response<ResponseBody>;
 pub(crate) struct EtcdApi {
     router: Arc<Router>,
     service: Arc<EtcdService>,
+    status_pages: Arc<StatusPages>,
     requests: RequestQueue,
 }
 
@@ -56,6 +61,7 @@ pub(crate) struct EtcdApi {
 #[derive(Clone, Copy)]
 pub(crate) enum Target {
     Probe(Probe),
+    Metrics,
     Call(Format, &'static Call),
     Unknown(Format),
 }
@@ -63,12 +69,14 @@ pub(crate) enum Target {
 impl Target {
     pub(crate) fn find(format: Format, path: &str) -> Target {
         let call = Call::find(format, path).map(|call| Target::Call(format, call));
-        call.or_else(|| Probe::at(path).map(Target::Probe)).unwrap_or(Target::Unknown(format))
+        let page = || if path == "/metrics" { Some(Target::Metrics) } else { Probe::at(path).map(Target::Probe) };
+        call.or_else(page).unwrap_or(Target::Unknown(format))
     }
 
     pub(crate) fn operation(self) -> Operation {
         match self {
             Target::Probe(_) => operation::HEALTH,
+            Target::Metrics => operation::ETCD_METRICS,
             Target::Call(_, call) => call.operation,
             // The response only explains what to use instead.
             Target::Unknown(_) => operation::DOCUMENTATION,
@@ -87,23 +95,27 @@ impl Target {
 
     fn format(self) -> Format {
         match self {
-            Target::Probe(_) => Format::Json,
+            Target::Probe(_) | Target::Metrics => Format::Json,
             Target::Call(format, _) | Target::Unknown(format) => format,
         }
     }
 
     /// Returns the response to a request that the pipeline has not admitted.
-    pub(crate) fn rejected(self, error: ApiError) -> Response {
+    pub(crate) fn rejected(self, router: &Router, error: ApiError) -> Response {
         let must_resume =
             error.code == ErrorCode::Overloaded && self.operation().shedding == Shedding::ByLongLivedCalls;
-        self.format().error_response(if must_resume { long_lived::out_of_memory() } else { error.into() })
+        let error = if must_resume { long_lived::out_of_memory() } else { error.into() };
+        if let Target::Call(_, call) = self {
+            router.metrics.etcd_calls.count_rejection(call.index(), error.code());
+        }
+        self.format().error_response(error)
     }
 }
 
 impl EtcdApi {
-    pub(crate) fn new(router: Arc<Router>, service: Arc<EtcdService>) -> Arc<EtcdApi> {
+    pub(crate) fn new(router: Arc<Router>, service: Arc<EtcdService>, status_pages: Arc<StatusPages>) -> Arc<EtcdApi> {
         let requests = RequestQueue::new(router.request_bytes.clone(), router.budgets.waiting_requests);
-        Arc::new(EtcdApi { router, service, requests })
+        Arc::new(EtcdApi { router, service, status_pages, requests })
     }
 
     /// Returns the budget for what has arrived of waiting requests.
@@ -128,6 +140,9 @@ impl EtcdApi {
             ControlFlow::Continue(origin) => origin,
             ControlFlow::Break(response) => return response,
         };
+        if let Target::Metrics = target {
+            return Box::pin(self.metrics_page(request.method().is_safe(), auth)).await;
+        }
         let Target::Call(_, call) = target else {
             let rest_port = self.router.config.server.rest_port;
             return format.error_response(unsupported::explain(format, request.uri().path(), rest_port));
@@ -139,6 +154,7 @@ impl EtcdApi {
         exchange.is_cross_site = unlisted_origin.is_some();
         let response = match call.handler {
             Handler::Unary(handler) => exchange.unary(handler, request).await.map(|body| exchange.response(body)),
+            Handler::Action(handler) => Box::pin(exchange.action(handler, request)).await,
             Handler::Waiting(handler) => Box::pin(exchange.waiting(handler, request, admitted)).await,
             Handler::Stream(handler) => Box::pin(exchange.stream(handler, request, admitted)).await,
         };

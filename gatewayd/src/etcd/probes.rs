@@ -5,11 +5,12 @@ use super::{EtcdApi, Format, Response, method_not_allowed};
 use crate::auth::ReadConsistency;
 use crate::limits::byte_budget::no_capacity;
 use crate::limits::responses::ResponseBody;
+use crate::view::is_affected_by_quarantine;
 use axum::extract::Request;
 use axum::response::IntoResponse;
 use http::StatusCode;
-use mareedb_api::ApiError;
 use mareedb_api::etcd::{CLUSTER_VERSION, SERVER_VERSION};
+use mareedb_ipc::wire::ETCD_GROUP;
 use serde_json::json;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -25,6 +26,30 @@ pub(crate) enum Probe {
     /// Always succeeds, because the supervisor restarts failed daemons.
     Live,
     Ready,
+    Single(Check),
+}
+
+/// One of the conditions of `/readyz`.
+#[derive(Clone, Copy)]
+pub(crate) enum Check {
+    DataCorruption,
+    NonLearner,
+    SerializableRead,
+    LinearizableRead,
+}
+
+impl Check {
+    const ALL: [Check; 4] =
+        [Check::DataCorruption, Check::NonLearner, Check::SerializableRead, Check::LinearizableRead];
+
+    fn name(self) -> &'static str {
+        match self {
+            Check::DataCorruption => "data_corruption",
+            Check::NonLearner => "non_learner",
+            Check::SerializableRead => "serializable_read",
+            Check::LinearizableRead => "linearizable_read",
+        }
+    }
 }
 
 impl Probe {
@@ -33,14 +58,32 @@ impl Probe {
             "/version" => Some(Probe::Version),
             "/health" => Some(Probe::Health),
             "/livez" => Some(Probe::Live),
+            "/livez/serializable_read" => Some(Probe::Single(Check::SerializableRead)),
             "/readyz" => Some(Probe::Ready),
-            _ => None,
+            _ => {
+                let name = path.strip_prefix("/readyz/")?;
+                Check::ALL.into_iter().find(|check| check.name() == name).map(Probe::Single)
+            }
         }
     }
 }
 
-fn text_response(status: StatusCode, line: &str) -> Response {
-    (status, format!("{line}\n")).into_response().map(ResponseBody::small)
+/// The query string of a probe.
+#[derive(Clone, Copy)]
+struct Query<'a>(&'a str);
+
+impl Query<'_> {
+    fn has(self, name: &str, value: &str) -> bool {
+        self.0.split('&').any(|pair| pair.split_once('=') == Some((name, value)))
+    }
+
+    fn is_verbose(self) -> bool {
+        self.0.split('&').any(|pair| pair.split('=').next() == Some("verbose"))
+    }
+}
+
+fn text_response(status: StatusCode, text: String) -> Response {
+    (status, text).into_response().map(ResponseBody::small)
 }
 
 impl EtcdApi {
@@ -48,28 +91,72 @@ impl EtcdApi {
         if !request.method().is_safe() {
             return method_not_allowed(Format::Json, "GET");
         }
-        let is_local = request.uri().query().is_some_and(|query| query.split('&').any(|it| it == "serializable=true"));
-        let fresh = if is_local { ReadConsistency::Local } else { ReadConsistency::Linearizable };
-        let (ok, unavailable) = (StatusCode::OK, StatusCode::SERVICE_UNAVAILABLE);
+        let query = Query(request.uri().query().unwrap_or_default());
+        let is_local = query.has("serializable", "true");
         match probe {
             Probe::Version => {
-                json_response(ok, &json!({ "etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION }))
+                json_response(StatusCode::OK, &json!({ "etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION }))
             }
-            Probe::Health => match self.check_health(fresh).await {
-                Ok(()) => json_response(ok, &json!({ "health": "true", "reason": "" })),
-                Err(error) => json_response(unavailable, &json!({ "health": "false", "reason": error.message })),
-            },
-            Probe::Live => text_response(ok, "ok"),
-            Probe::Ready => match self.check_health(fresh).await {
-                Ok(()) => text_response(ok, "ok"),
-                Err(error) => text_response(unavailable, &error.message),
-            },
+            Probe::Health => {
+                let check = if is_local { Check::SerializableRead } else { Check::LinearizableRead };
+                let is_full = !query.has("exclude", "NOSPACE") && !self.service.members_without_space().is_empty();
+                let problem = match is_full {
+                    true => Some("ALARM NOSPACE".to_owned()),
+                    false => self.problem(check, Instant::now() + READ_LIMIT).await,
+                };
+                let status = if problem.is_some() { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
+                let health = problem.is_none().to_string();
+                json_response(status, &json!({ "health": health, "reason": problem.unwrap_or_default() }))
+            }
+            Probe::Live => text_response(StatusCode::OK, "ok\n".into()),
+            Probe::Ready if is_local => self.run_checks(&[Check::SerializableRead], query).await,
+            Probe::Ready => {
+                let checks = Vec::from_iter(Check::ALL.into_iter().filter(|check| !query.has("exclude", check.name())));
+                self.run_checks(&checks, query).await
+            }
+            Probe::Single(check) => self.run_checks(&[check], query).await,
         }
     }
 
-    async fn check_health(&self, fresh: ReadConsistency) -> Result<(), ApiError> {
+    /// Responds with the result of each check if one fails or the query asks for them, and otherwise only with `ok`.
+    async fn run_checks(&self, checks: &[Check], query: Query<'_>) -> Response {
+        let (deadline, mut report, mut has_failed) = (Instant::now() + READ_LIMIT, String::new(), false);
+        for &check in checks {
+            let problem = self.problem(check, deadline).await;
+            has_failed |= problem.is_some();
+            report += &match problem {
+                None => format!("[+]{} ok\n", check.name()),
+                Some(problem) => format!("[-]{} failed: {problem}\n", check.name()),
+            };
+        }
+        match (has_failed, query.is_verbose()) {
+            (true, _) => text_response(StatusCode::SERVICE_UNAVAILABLE, report),
+            (false, true) => text_response(StatusCode::OK, report + "ok\n"),
+            (false, false) => text_response(StatusCode::OK, "ok\n".into()),
+        }
+    }
+
+    /// Returns the reason why a check fails, if it does.
+    async fn problem(&self, check: Check, deadline: Instant) -> Option<String> {
+        let fresh = match check {
+            Check::DataCorruption => {
+                return self
+                    .router
+                    .view()
+                    .filter(|view| is_affected_by_quarantine(view, ETCD_GROUP))?
+                    .quarantine
+                    .clone();
+            }
+            // Unlike in etcd, a learner serves all calls once it has joined.
+            Check::NonLearner => {
+                let view = self.router.view()?;
+                return view.member(view.me.id?)?.joining.then(|| "this node is still joining".to_owned());
+            }
+            Check::SerializableRead => ReadConsistency::Local,
+            Check::LinearizableRead => ReadConsistency::Linearizable,
+        };
         // Health checks use no admission slot, so this bounds their number.
-        let _capacity = self.router.request_bytes.reserve_request().ok_or_else(no_capacity)?;
-        self.service.check_health(fresh, Instant::now() + READ_LIMIT).await
+        let Some(_capacity) = self.router.request_bytes.reserve_request() else { return Some(no_capacity().message) };
+        self.service.check_health(fresh, deadline).await.err().map(|error| error.message)
     }
 }

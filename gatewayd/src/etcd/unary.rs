@@ -3,6 +3,7 @@
 use super::calls::UnaryHandler;
 use super::decoder::DecodeError;
 use super::format::Reply;
+use super::measurement::measure;
 use super::{Exchange, Format, Response};
 use crate::limits::byte_budget::{Metered, RequestCapacity};
 use crate::limits::memory::SMALL_BYTES;
@@ -61,7 +62,7 @@ impl Exchange<'_> {
                 }
             }
         };
-        self.api.router.metrics.measure(self.call.operation.label(), response, EtcdError::label)
+        measure(&self.api.router, self.call, response)
     }
 
     /// Waits until a response of `bytes` fits beside the unread ones. That of a write is then never rejected.

@@ -6,16 +6,8 @@ use crate::service::etcd::EtcdError;
 use tonic::Code;
 
 /// The start of a gRPC method, the start of its JSON route, and its replacement. The first match applies.
-const REPLACEMENTS: [(&str, &str, &str); 10] = [
-    ("Cluster/MemberAdd", "cluster/member/add", "use maree-db-cli cluster add-node"),
-    ("Cluster/MemberRemove", "cluster/member/remove", "use maree-db-cli cluster remove-node"),
-    ("Cluster/MemberPromote", "cluster/member/promote", "maree-db-cli cluster add-node also promotes the member"),
-    ("Cluster/MemberUpdate", "cluster/member/update", "see docs/members.md to change a member's address"),
-    ("Maintenance/MoveLeader", "maintenance/transfer-leadership", "use maree-db-cli cluster transfer-leadership"),
+const REPLACEMENTS: &[(&str, &str, &str)] = &[
     ("Maintenance/Downgrade", "maintenance/downgrade", "see docs/members.md for upgrades and rollbacks"),
-    ("Auth/User", "auth/user/", "use maree-db-cli user"),
-    ("Auth/Role", "auth/role/", "use maree-db-cli role"),
-    ("Auth/", "auth/", "use maree-db-cli auth"),
     ("KV/RangeStream", "kv/rangestream", "RangeStream is available only over gRPC"),
 ];
 
@@ -30,7 +22,7 @@ pub(super) fn explain(format: Format, path: &str, rest_port: u16) -> EtcdError {
         (None, Format::Grpc) => "this port serves only the etcd calls that docs/etcd.md lists",
         (None, Format::Json) => {
             let message = format!(
-                "unknown path: this port serves only etcd's v3 API, under /v3/. Metrics, the console and Maree-DB's \
+                "unknown path: this port serves only etcd's v3 API, under /v3/. The console and Maree-DB's \
                  REST API are on port {rest_port}"
             );
             return EtcdError::Other(Code::NotFound, message);

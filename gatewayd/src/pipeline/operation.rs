@@ -133,6 +133,12 @@ pub(crate) const ETCD_SNAPSHOT: Operation = watch(Rule::Open).measured("etcd_sna
 pub(crate) const ETCD_HASH: Operation = status(Rule::Open).measured("etcd_hash").shed(ByQueue);
 pub(crate) const ETCD_LOGIN: Operation = status(Rule::Open).measured("etcd_auth");
 pub(crate) const ETCD_AUTH_STATUS: Operation = status(ETCD_POLICY).measured("etcd_auth");
+/// Users may read their own record and roles, so the service checks these calls.
+pub(crate) const ETCD_READ_USER: Operation = status(Rule::Open).measured("etcd_auth");
+pub(crate) const ETCD_LIST_USERS: Operation = READ_USERS.measured("etcd_auth");
+pub(crate) const ETCD_CHANGE_USERS: Operation = CHANGE_USERS.measured("etcd_auth");
+pub(crate) const ETCD_CHANGE_CLUSTER: Operation = cluster_change(OPERATOR).measured("etcd_cluster");
+pub(crate) const ETCD_METRICS: Operation = status(MONITOR);
 pub(crate) const ETCD_MEMBERS: Operation = status(Rule::Open).measured("etcd_status");
 pub(crate) const ETCD_STATUS: Operation = status(ETCD_MAINTENANCE).measured("etcd_status");
 

@@ -26,6 +26,7 @@ mod watch;
 pub(crate) use body::expects_continue;
 pub(crate) use conversion::convert;
 pub(crate) use dispatch::RestApi;
+pub(crate) use metrics_page::text::Text;
 pub(crate) use origin::{add_cors_headers, allowed_origin, preflight_response, screen_origin};
 
 use crate::auth::Caller;

@@ -7,10 +7,11 @@ use super::Router;
 use crate::daemons::StatusPages;
 use crate::view::quorum_size;
 use mareedb_api::{ApiError, ErrorCode, v1};
-use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::ETCD_GROUP;
 use mareedb_ipc::wire::stable::command::{Op, SCALE_LEVEL, Txn};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, Step};
+use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
+use mareedb_ipc::{Cell, EtcdUsage, Gauge};
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -65,6 +66,11 @@ impl WriteKind {
 }
 
 impl Space {
+    /// Returns the free space that puts may still use, or `None` if it is unknown.
+    pub(crate) fn available_for_puts(&self) -> Option<u64> {
+        (self.free > 0).then(|| self.free.saturating_sub(self.put_reserve))
+    }
+
     fn is_low(&self, kind: WriteKind) -> bool {
         let reserve = match kind {
             WriteKind::Put => self.put_reserve,
@@ -117,6 +123,11 @@ impl DiskSpace {
             put_reserve: gauge(Gauge::PutReserveBytes),
             delete_reserve: gauge(Gauge::DeleteReserveBytes),
         }
+    }
+
+    /// Returns the size of this node's replica of the etcd key space, if it has one.
+    pub(crate) fn etcd_usage(&self) -> Option<EtcdUsage> {
+        self.status_pages.get()?.storage.read(Cell::EtcdUsage).flatten()
     }
 
     /// Records the space that another member has just reported, and forgets nodes that are no longer members.
@@ -180,6 +191,22 @@ impl Router {
         low.map(|member| member.name.clone()).collect()
     }
 
+    /// Returns the voters of a group whose disks keep it from accepting this kind of write, or none if it accepts them.
+    pub(crate) fn blocking_disks<'a>(
+        &self,
+        view: &'a ClusterView,
+        group: &GroupView,
+        kind: WriteKind,
+    ) -> Vec<&'a MemberView> {
+        let low = self.low_disks(kind);
+        let voters = group.replicas.iter().filter(|(.., is_voter)| *is_voter);
+        let quorum = quorum_size(view, voters.clone().count());
+        let online = voters.filter_map(|(_, node, _)| view.member(*node)).filter(|member| member.online);
+        let (low, others): (Vec<_>, Vec<_>) = online.partition(|member| low.contains(&member.name));
+        // If no quorum is online, a write fails with a quorum error instead.
+        if others.len() >= quorum || others.len() + low.len() < quorum { Vec::new() } else { low }
+    }
+
     /// Rejects a transaction if no quorum of the partition of `key` has disk space for it.
     pub(super) fn check_disk_space(&self, key: &[u8], txn: &Txn) -> Result<(), ApiError> {
         if !self.disk_space.is_any_low() {
@@ -197,17 +224,13 @@ impl Router {
                  reclaimed.",
             ),
         };
-        let (low, view) = (self.low_disks(kind), self.view());
+        let view = self.view();
         let Some(view) = view.as_deref() else { return Ok(()) };
         let Some(group) = (if txn.etcd().is_some() { view.group(ETCD_GROUP) } else { view.partition_of(key) }) else {
             return Ok(());
         };
-        let voters = group.replicas.iter().filter(|(.., is_voter)| *is_voter);
-        let quorum = quorum_size(view, voters.clone().count());
-        let online = voters.filter_map(|(_, node, _)| view.member(*node)).filter(|member| member.online);
-        let (low, others): (Vec<_>, Vec<_>) = online.map(|it| it.name.clone()).partition(|name| low.contains(name));
-        // If no quorum is online, let the write fail with a quorum error instead.
-        if others.len() >= quorum || others.len() + low.len() < quorum {
+        let low: Vec<&str> = self.blocking_disks(view, group, kind).into_iter().map(|it| it.name.as_str()).collect();
+        if low.is_empty() {
             return Ok(());
         }
         let reason = format!(

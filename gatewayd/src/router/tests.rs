@@ -186,6 +186,7 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
         version: String::new(),
         known_level: None,
         voter: true,
+        reads_only: false,
         joining: false,
         leaving: false,
         draining: false,

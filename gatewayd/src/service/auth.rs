@@ -32,6 +32,9 @@ const HIDDEN: &str = "hidden";
 /// A member's name, its security status if it reported one, and its anonymous callers.
 type Member = (String, Option<v1::Security>, Vec<v1::AnonymousCaller>);
 
+/// Computes the next policy from the current one, and describes the difference for the audit log.
+type PolicyEdit<'a, E> = &'a (dyn Fn(&v1::Policy) -> Result<(v1::Policy, String), E> + Sync);
+
 /// Manages users, roles and tokens.
 pub(crate) struct AuthService {
     router: Arc<Router>,
@@ -140,13 +143,12 @@ impl AuthService {
     }
 
     /// Commits a policy change and returns the resulting policy number.
-    async fn write_policy(
+    async fn write_policy<E: From<ApiError>>(
         &self,
         caller: &Caller,
-        change: &v1::AuthChange,
-        secrets: &Secrets,
+        edit: PolicyEdit<'_, E>,
         deadline: Instant,
-    ) -> Result<u64, ApiError> {
+    ) -> Result<u64, E> {
         if !self.router.is_bft() {
             // MEM-6: a node whose release does not support users would not authenticate any client.
             self.router.await_watch_level(deadline).await?;
@@ -162,7 +164,7 @@ impl AuthService {
                     self.router.grant_of(caller, &before, true).await,
                 )?;
             }
-            let (mut next, description) = apply(&before.document, change, secrets)?;
+            let (mut next, description) = edit(&before.document)?;
             if next == before.document {
                 return Ok(next.number);
             }
@@ -192,11 +194,10 @@ impl AuthService {
                     sleep(PROPAGATION.1).await
                 }
                 Err(error) if error.code == ErrorCode::OutcomeUnknown => {
-                    return Err(
-                        error.with_remedy("To check whether the change was applied, run: maree-db-cli auth log")
-                    );
+                    let remedy = "To check whether the change was applied, run: maree-db-cli auth log";
+                    return Err(error.with_remedy(remedy).into());
                 }
-                Err(error) => return Err(error),
+                Err(error) => return Err(error.into()),
                 Ok(_) => {
                     self.router.offer_policy(&policy.into());
                     return Ok(next.number);
@@ -222,6 +223,32 @@ impl AuthService {
         }
     }
 
+    /// Like [`AuthService::secrets`], for the current policy and within a deadline.
+    pub(super) async fn prepare_secrets(
+        &self,
+        change: &mut v1::AuthChange,
+        deadline: Instant,
+    ) -> Result<(Secrets, String), ApiError> {
+        let timed_out = |_| {
+            ApiError::new(ErrorCode::Overloaded, "too many passwords are waiting to be hashed; nothing was changed")
+        };
+        let stored_hash = self.replaced_hash(change, deadline).await?;
+        timeout_at(deadline, self.secrets(change, &stored_hash)).await.map_err(timed_out)?
+    }
+
+    /// Edits the policy, and waits until the members have it. The edit is repeated if the policy changes concurrently,
+    /// so its checks hold for the exact policy that it replaces.
+    pub(super) async fn edit_policy<E: From<ApiError>>(
+        &self,
+        caller: &Caller,
+        edit: PolicyEdit<'_, E>,
+        deadline: Instant,
+    ) -> Result<v1::AuthChanged, E> {
+        let number = self.write_policy(caller, edit, deadline).await?;
+        let behind = if self.router.is_bft() { Vec::new() } else { self.await_members(number, deadline).await };
+        Ok(v1::AuthChanged { number, token: String::new(), behind, is_local: self.router.is_bft() })
+    }
+
     /// Applies one change to users or permissions.
     pub(crate) async fn change_policy(
         &self,
@@ -229,15 +256,9 @@ impl AuthService {
         mut change: v1::AuthChange,
     ) -> Result<v1::AuthChanged, ApiError> {
         let deadline = self.router.deadline(change.timeout_ms)?;
-        let timed_out = |_| {
-            ApiError::new(ErrorCode::Overloaded, "too many passwords are waiting to be hashed; nothing was changed")
-        };
-        let stored_hash = self.replaced_hash(&change, deadline).await?;
-        let (secrets, token) =
-            timeout_at(deadline, self.secrets(&mut change, &stored_hash)).await.map_err(timed_out)??;
-        let number = self.write_policy(caller, &change, &secrets, deadline).await?;
-        let behind = if self.router.is_bft() { Vec::new() } else { self.await_members(number, deadline).await };
-        Ok(v1::AuthChanged { number, token, behind, is_local: self.router.is_bft() })
+        let (secrets, token) = self.prepare_secrets(&mut change, deadline).await?;
+        let edit = |policy: &v1::Policy| apply(policy, &change, &secrets);
+        Ok(v1::AuthChanged { token, ..self.edit_policy::<ApiError>(caller, &edit, deadline).await? })
     }
 
     /// Returns the policy and each member's enforcement status.

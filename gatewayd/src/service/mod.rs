@@ -48,7 +48,7 @@ impl Services {
         let cluster = ClusterAdmin::new(router.clone());
         let auth = AuthService::new(router.clone(), cluster.clone());
         let backups = BackupService::new(router.clone(), kv.clone(), auth.clone(), cluster.clone());
-        let etcd = etcd::EtcdService::new(router.clone(), &watches);
+        let etcd = etcd::EtcdService::new(router.clone(), &watches, auth.clone(), cluster.clone());
         Arc::new(Services { kv, leases, watches, locks, cluster, auth, backups, etcd })
     }
 

@@ -1,5 +1,6 @@
 //! Counters and latency histograms for the requests that this gateway serves.
 
+use super::etcd_calls::EtcdCalls;
 use super::partition_writes::PartitionWrites;
 use super::sharded::Sharded;
 use super::slow_log::SlowLog;
@@ -86,6 +87,7 @@ struct Shard {
 #[derive(Default)]
 pub struct Metrics {
     shards: Sharded<Shard>,
+    pub(crate) etcd_calls: EtcdCalls,
     /// The slowest requests.
     pub slow: SlowLog,
     /// Client writes per group. Partitions are counted once the key space has been split.

@@ -1,5 +1,6 @@
 //! Measurements of the requests that this gateway serves.
 
+pub(crate) mod etcd_calls;
 pub mod metrics;
 pub(crate) mod partition_writes;
 mod sharded;

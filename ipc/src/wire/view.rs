@@ -147,6 +147,8 @@ pub struct MemberView {
     pub known_level: Option<u32>,
     /// Whether the member is a voter in the meta group, or a validator.
     pub voter: bool,
+    /// Whether the member was added as a permanent learner.
+    pub reads_only: bool,
     /// Whether the member is receiving its initial copy of the data.
     pub joining: bool,
     /// Whether the member is being removed.

@@ -256,6 +256,8 @@ faults! {
     DaemonsServed,
     DenialLiftedLocally,
     EarlyEndAccepted,
+    EtcdCallsChangeNative,
+    EtcdPermissionWidened,
     EtcdPinnedEarly,
     EtcdResultRestored,
     ExpiryNotProposed,

@@ -56,6 +56,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         (TXN, txn),
         (WATCH, r#"{"create_request":{"key":"-_8","filters":["NOPUT",1]}} {"progress_request":{}}"#),
         ("/etcdserverpb.Auth/Authenticate", r#"{"name":"\u00e9\"}","password":"\\"}"#),
+        ("/etcdserverpb.Auth/RoleGrantPermission", r#"{"name":"r","perm":{"permType":"READWRITE","key":"YQ=="}}"#),
         ("/etcdserverpb.Maintenance/Alarm", r#"{"memberID":"18446744073709551615","alarm":"NOSPACE"}"#),
     ];
     let seeds = bodies.into_iter().flat_map(|(method, body)| {

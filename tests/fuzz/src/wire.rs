@@ -280,6 +280,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
             version: "0".into(),
             known_level: Some(4),
             voter: true,
+            reads_only: false,
             joining: true,
             leaving: false,
             draining: false,

@@ -124,6 +124,8 @@ async fn an_etcd_delete_whose_history_would_not_fit_is_rejected() {
     }
     disk.fill(90 * MIB).unwrap();
     poll_until(async || client.put("probe", "").await.err().ok_or("the disk still has space".to_owned())).await;
+    let health = mareedb_testbed::http::Client::new(testbed.cluster.nodes[0].etcd()).get("/health").await.unwrap();
+    assert_eq!(health.json()["reason"], "ALARM NOSPACE");
 
     let below = |end: &'static str| pb::DeleteRangeRequest { key: "0".into(), range_end: end.into(), prev_kv: false };
     let error = client.kv().delete_range(below("2")).await.unwrap_err();

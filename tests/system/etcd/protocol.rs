@@ -219,7 +219,7 @@ async fn rejects_in_etcds_terms(node: &Node) {
     assert_eq!((status, &error["code"]), (403, &json!(7)));
     let (status, error) = post(addr, "/v3/lease/keepalive", "{").await;
     assert_eq!((status, &error["error"]["grpc_code"]), (400, &json!(3)));
-    assert_eq!(post(addr, "/v3/auth/user/add", "{}").await.0, 501);
+    assert_eq!(post(addr, "/v3/maintenance/downgrade", "{}").await.0, 501);
 }
 
 #[tokio::test]

@@ -182,8 +182,8 @@ fn member_view(sources: &Sources<'_>, member: &Member, voters: &[NodeId]) -> Mem
     // The address is empty if a different node responds at the member's address.
     let shown = if addr.is_empty() { &member.info.addr } else { addr };
     let peer = sources.peers.get(addr);
-    let state = sources.metadata.and_then(|metadata| metadata.nodes.get(&member.id));
-    let state = state.map(|record| record.state);
+    let record = sources.metadata.and_then(|metadata| metadata.nodes.get(&member.id));
+    let state = record.map(|record| record.state);
     let report = peer.and_then(|peer| peer.report.as_ref());
     let is_drained = match own {
         true => sources.draining,
@@ -205,6 +205,7 @@ fn member_view(sources: &Sources<'_>, member: &Member, voters: &[NodeId]) -> Mem
         version,
         known_level: if own { Some(LEVEL) } else { report.map(|report| report.known_level) },
         voter: voters.contains(&member.id),
+        reads_only: record.is_some_and(|record| record.reads_only),
         joining: state == Some(NodeState::Joining),
         leaving: state == Some(NodeState::Leaving),
         draining: is_drained,

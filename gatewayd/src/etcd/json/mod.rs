@@ -11,7 +11,7 @@ pub(super) use parse::parse_request;
 pub(super) use print::{print_elements, print_response};
 pub(super) use scanner::ObjectScanner;
 pub use schema::methods;
-pub(super) use schema::{Field, field, is_placeholder, response_type};
+pub(super) use schema::{Field, field, grpc_type, is_placeholder, response_type};
 
 #[cfg(test)]
 mod tests {

@@ -41,6 +41,16 @@ pub fn methods() -> impl Iterator<Item = &'static str> {
     SCHEMA.methods.keys().map(String::as_str)
 }
 
+/// Returns the kind of `method`, as the label `grpc_type` names it.
+pub(crate) fn grpc_type(method: &str) -> &'static str {
+    let method = &SCHEMA.methods[method];
+    match (method.client_streaming(), method.server_streaming()) {
+        (false, false) => "unary",
+        (false, true) => "server_stream",
+        (true, _) => "bidi_stream",
+    }
+}
+
 /// The descriptor of a field.
 pub(crate) type Field = &'static FieldDescriptorProto;
 

@@ -6,7 +6,7 @@ mod etcd;
 mod security;
 #[cfg(test)]
 mod tests;
-mod text;
+pub(super) mod text;
 
 use crate::daemons::StatusPages;
 use crate::router::Router;

@@ -23,14 +23,14 @@ const _: () = {
 
 /// A page in Prometheus' text exposition format.
 #[derive(Default)]
-pub(super) struct Text(pub(super) String);
+pub(crate) struct Text(pub(crate) String);
 
 impl Text {
-    pub(super) fn family(&mut self, name: &str, kind: &str, help: &str) {
+    pub(crate) fn family(&mut self, name: &str, kind: &str, help: &str) {
         let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
     }
 
-    pub(super) fn sample(&mut self, name: &str, labels: &[(&str, &str)], value: f64) {
+    pub(crate) fn sample(&mut self, name: &str, labels: &[(&str, &str)], value: f64) {
         let labels: Vec<String> =
             labels.iter().map(|(label, value)| format!("{label}=\"{}\"", escaped(value))).collect();
         let labels = match labels.len() {
@@ -40,27 +40,37 @@ impl Text {
         let _ = writeln!(self.0, "{name}{labels} {value}");
     }
 
-    pub(super) fn gauge(&mut self, name: &str, help: &str, value: u64) {
+    pub(crate) fn gauge(&mut self, name: &str, help: &str, value: u64) {
         self.family(name, "gauge", help);
         self.sample(name, &[], value as f64);
     }
 
-    pub(super) fn histogram(&mut self, name: &str, label: Option<(&str, &str)>, counted: &HistogramSnapshot) {
+    pub(crate) fn histogram(&mut self, name: &str, label: Option<(&str, &str)>, counted: &HistogramSnapshot) {
+        self.histogram_with(name, label.as_slice(), &PAGE_BOUNDS_US, counted);
+    }
+
+    /// Writes a histogram with other bucket bounds, each of which must be one of [`BOUNDS_US`].
+    pub(crate) fn histogram_with(
+        &mut self,
+        name: &str,
+        labels: &[(&str, &str)],
+        bounds_us: &[u64],
+        counted: &HistogramSnapshot,
+    ) {
         let bucket = format!("{name}_bucket");
-        let bounded = PAGE_BOUNDS_US.map(|us| {
+        let bounded = bounds_us.iter().map(|&us| {
             let seconds = us as f64 / 1e6;
             (seconds.to_string(), counted.count_up_to(us))
         });
         let all = ("+Inf".to_owned(), counted.count());
         // Omit the buckets if no histogram has been reported.
         let has_buckets = !counted.buckets.is_empty();
-        for (bound, count) in bounded.into_iter().chain([all]).filter(|_| has_buckets) {
-            let labels: Vec<(&str, &str)> = label.into_iter().chain([("le", &*bound)]).collect();
+        for (bound, count) in bounded.chain([all]).filter(|_| has_buckets) {
+            let labels: Vec<(&str, &str)> = labels.iter().copied().chain([("le", &*bound)]).collect();
             self.sample(&bucket, &labels, count as f64);
         }
-        let labels: Vec<(&str, &str)> = label.into_iter().collect();
-        self.sample(&format!("{name}_sum"), &labels, counted.sum_us as f64 / 1e6);
-        self.sample(&format!("{name}_count"), &labels, counted.count() as f64);
+        self.sample(&format!("{name}_sum"), labels, counted.sum_us as f64 / 1e6);
+        self.sample(&format!("{name}_count"), labels, counted.count() as f64);
     }
 }
 

@@ -6,7 +6,7 @@ use crate::etcd::{EtcdApi, UnaryBody};
 use crate::grpc::PREFIX_BYTES;
 use crate::limits::responses::Charged;
 use crate::pipeline::{Operation, deadline, operation};
-use crate::service::etcd::EtcdError;
+use crate::router::Router;
 use crate::service::kv::KvService;
 use bytes::{Buf, Bytes, BytesMut};
 use futures::future::{BoxFuture, FutureExt};
@@ -80,11 +80,11 @@ impl Head {
         }
     }
 
-    /// Expresses an error in the terms of the call's API.
-    pub(super) fn status_of(&self, error: ApiError) -> Status {
+    /// Expresses a rejection in the terms of the call's API.
+    pub(super) fn status_of(&self, router: &Router, error: ApiError) -> Status {
         match self {
             Head::Kv { .. } => error.to_status(),
-            Head::Etcd { .. } => EtcdError::from(error).into(),
+            Head::Etcd { call, .. } => call.rejected(router, error),
         }
     }
 

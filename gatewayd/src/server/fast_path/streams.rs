@@ -105,7 +105,7 @@ impl ClientSocket {
                 self.connection.finish(stream, overloaded);
             }
             Err(rejection) => {
-                self.connection.finish(stream, &error_headers(&head.status_of(rejection.into_error(router))));
+                self.connection.finish(stream, &error_headers(&head.status_of(router, rejection.into_error(router))));
             }
         }
     }
@@ -113,7 +113,7 @@ impl ClientSocket {
     /// Fails a call whose body is still arriving.
     pub(super) fn reject(&mut self, stream: u32, error: ApiError) {
         if let Some(Incoming { head, .. }) = self.incoming.remove(&stream) {
-            self.connection.finish(stream, &error_headers(&head.status_of(error)));
+            self.connection.finish(stream, &error_headers(&head.status_of(&self.kv.router, error)));
         }
     }
 

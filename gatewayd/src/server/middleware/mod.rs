@@ -125,7 +125,7 @@ impl Gate {
 
     fn rejected(&self, rejection: Rejection, protocol: Protocol, etcd: Option<Target>) -> Response<ResponseBody> {
         match (rejection, etcd) {
-            (rejection, Some(target)) => target.rejected(rejection.into_error(&self.router)),
+            (rejection, Some(target)) => target.rejected(&self.router, rejection.into_error(&self.router)),
             (Rejection::NoSlot, None) if protocol == Protocol::Grpc => {
                 let mut response = Response::new(ResponseBody::small(Body::empty()));
                 *response.headers_mut() = (*self.overloaded_headers).clone();

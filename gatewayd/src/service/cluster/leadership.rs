@@ -185,7 +185,7 @@ impl ClusterAdmin {
 
 /// Whether a group has the meta group's leader. Until the keys are split or spread, that includes the first partition
 /// and, unless its leader is pinned, the etcd group.
-fn shares_leader(view: &ClusterView, group: &GroupView) -> bool {
+pub(crate) fn shares_leader(view: &ClusterView, group: &GroupView) -> bool {
     let is_unpartitioned = || view.partitions().iter().all(|native| native.partition.is_none());
     group.partition.as_ref().is_none_or(|partition| !partition.is_leader_pinned && is_unpartitioned())
 }

@@ -3,6 +3,7 @@
 mod leadership;
 mod members;
 
+pub(super) use leadership::shares_leader;
 pub(crate) use members::no_member;
 
 use crate::router::Router;

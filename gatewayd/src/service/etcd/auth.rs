@@ -1,8 +1,8 @@
-//! The calls of etcd's Auth service that clients make when they connect. Users are managed through the native API.
+//! The calls of etcd's Auth service that concern logins and the mode of authentication.
 
 use super::{EtcdError, EtcdService};
 use crate::auth::{Caller, Credential, ReadConsistency, Requirement, login};
-use mareedb_api::values::AuthMode;
+use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode, etcd as pb};
 use mareedb_ipc::world::wall_ms;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ fn login_error(caller: &Caller, error: ApiError) -> EtcdError {
 }
 
 impl EtcdService {
-    async fn auth_header(&self, deadline: Instant) -> Result<Option<pb::ResponseHeader>, ApiError> {
+    pub(super) async fn auth_header(&self, deadline: Instant) -> Result<Option<pb::ResponseHeader>, ApiError> {
         Ok(self.header(self.router.etcd_revision(deadline).await?))
     }
 
@@ -58,6 +58,54 @@ impl EtcdService {
             EtcdError::Other(Code::PermissionDenied, message)
         })?;
         Ok(pb::AuthenticateResponse { header: self.auth_header(deadline).await?, token })
+    }
+
+    /// Succeeds if anonymous clients already have no access to etcd keys. ACCESS-10: the mode is never changed here,
+    /// because it also applies to native clients.
+    pub(crate) async fn auth_enable(
+        &self,
+        _: &Caller,
+        _: pb::AuthEnableRequest,
+        deadline: Instant,
+    ) -> Result<pb::AuthEnableResponse, EtcdError> {
+        let policy = self.router.await_policy(ReadConsistency::Linearizable, deadline).await?;
+        let ways_to_keys = [Requirement::EtcdAnyKey, Requirement::Privilege(Power::Backup)];
+        if ways_to_keys.into_iter().any(|need| policy.anonymous.missing_permission(need).is_none()) {
+            let message = "anonymous clients can still read etcd keys; nothing was changed, because requiring \
+                           credentials also affects native clients. As root on a node, run: maree-db-cli auth close";
+            return Err(EtcdError::Other(Code::FailedPrecondition, message.into()));
+        }
+        Ok(pb::AuthEnableResponse { header: self.auth_header(deadline).await? })
+    }
+
+    /// Succeeds if authentication is already off.
+    pub(crate) async fn auth_disable(
+        &self,
+        _: &Caller,
+        _: pb::AuthDisableRequest,
+        deadline: Instant,
+    ) -> Result<pb::AuthDisableResponse, EtcdError> {
+        if self.router.await_policy(ReadConsistency::Linearizable, deadline).await?.mode != AuthMode::Off {
+            let message = "nothing was changed, because disabling authentication would also open the native keys to \
+                           all clients. To do that, run as root on a node: maree-db-cli auth off";
+            return Err(EtcdError::Other(Code::FailedPrecondition, message.into()));
+        }
+        Ok(pb::AuthDisableResponse { header: self.auth_header(deadline).await? })
+    }
+
+    /// Explains the denial of an anonymous caller while authentication is off, when etcd would let anyone manage users
+    /// (ACCESS-3). Returns any other error unchanged.
+    pub(crate) fn explain_missing_admin(&self, caller: &Caller, error: EtcdError) -> EtcdError {
+        let is_off = self.router.access.policy(ReadConsistency::Local).is_some_and(|it| it.mode == AuthMode::Off);
+        match error.for_caller(caller) {
+            EtcdError::UserEmpty if is_off => {
+                let message = "only an admin can manage users, even while authentication is off. As root on a node, \
+                               run 'maree-db-cli user add NAME --power admin' and 'maree-db-cli auth on', and then \
+                               log in as NAME (docs/users.md#manage-users-with-etcdctl)";
+                EtcdError::Other(Code::FailedPrecondition, message.into())
+            }
+            error => error,
+        }
     }
 
     /// Reports whether credentials are checked, and the version of the policy.

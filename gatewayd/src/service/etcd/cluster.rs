@@ -1,5 +1,6 @@
 //! The calls with which etcd clients discover the members and check their health.
 
+use super::members::is_learner;
 use super::{EtcdError, EtcdService};
 use crate::auth::{Caller, ReadConsistency, Requirement, Transport};
 use crate::router::{PartitionRef, restoring};
@@ -7,9 +8,7 @@ use crate::view::etcd_url;
 use mareedb_api::{ApiError, ErrorCode, etcd as pb};
 use mareedb_ipc::wire::view::MemberView;
 use mareedb_ipc::wire::{ETCD_GROUP, Revision};
-use pb::alarm_request::AlarmAction;
 use tokio::time::Instant;
-use tonic::Code;
 
 const OPERATION: &str = "etcd_status";
 
@@ -32,7 +31,7 @@ impl EtcdService {
     }
 
     /// Returns the revision of a maintenance call. It needs no quorum if this node has its data.
-    async fn maintenance_revision(&self, deadline: Instant) -> Result<Revision, EtcdError> {
+    pub(super) async fn maintenance_revision(&self, deadline: Instant) -> Result<Revision, EtcdError> {
         Ok(self.router.etcd_revision(deadline).await?.max(self.reported.revision()))
     }
 
@@ -54,6 +53,8 @@ impl EtcdService {
         let bytes = group.partition.as_ref().and_then(|partition| partition.bytes).unwrap_or(0).cast_signed();
         let replica = group.local.as_ref();
         let no_leader = leader.is_none().then(|| EtcdError::NoLeader.to_string());
+        // The trailing space is part of etcd's text.
+        let alarms = self.members_without_space().into_iter().map(|id| format!("memberID:{id} alarm:NOSPACE "));
         Ok(pb::StatusResponse {
             header,
             version: pb::SERVER_VERSION.into(),
@@ -64,8 +65,8 @@ impl EtcdService {
             raft_term: header.map_or(0, |header| header.raft_term),
             raft_index: replica.and_then(|replica| replica.committed).map_or(0, |position| position.index),
             raft_applied_index: replica.and_then(|replica| replica.applied).map_or(0, |position| position.index),
-            errors: no_leader.into_iter().chain(view.quarantine.clone()).collect(),
-            is_learner: view.me.id.and_then(|me| view.member(me)).is_some_and(|me| me.joining),
+            errors: no_leader.into_iter().chain(alarms).chain(view.quarantine.clone()).collect(),
+            is_learner: view.me.id.and_then(|me| view.member(me)).is_some_and(is_learner),
         })
     }
 
@@ -99,15 +100,14 @@ impl EtcdService {
         Ok(pb::MemberListResponse { header: self.header(Revision(0)), members })
     }
 
-    fn member(&self, member: &MemberView, uses_tls: bool, with_details: bool) -> pb::Member {
+    pub(super) fn member(&self, member: &MemberView, uses_tls: bool, with_details: bool) -> pb::Member {
         let has_tls = !self.router.peers().is_plain(&member.addr);
         // A TLS client gets no URL for a member that it could reach only in plaintext.
         let url = etcd_url(member, uses_tls && has_tls).filter(|url| !uses_tls || url.starts_with("https://"));
         let public = pb::Member {
             id: self.member_id(member.id),
             client_ur_ls: url.into_iter().collect(),
-            // Clients avoid learners. A member that merely has no vote serves all calls.
-            is_learner: member.joining,
+            is_learner: is_learner(member),
             ..Default::default()
         };
         if !with_details {
@@ -115,20 +115,6 @@ impl EtcdService {
         }
         let scheme = if has_tls { "https" } else { "http" };
         pb::Member { name: member.name.clone(), peer_ur_ls: vec![format!("{scheme}://{}", member.addr)], ..public }
-    }
-
-    /// Lists no alarms. Writes resume by themselves when there is space again, so there is nothing to disarm.
-    pub(crate) async fn alarm(
-        &self,
-        _: &Caller,
-        request: pb::AlarmRequest,
-        deadline: Instant,
-    ) -> Result<pb::AlarmResponse, EtcdError> {
-        if request.action() == AlarmAction::Activate {
-            let message = "Maree-DB has no alarms to activate: maree-db-cli cluster status reports problems";
-            return Err(EtcdError::Other(Code::Unimplemented, message.into()));
-        }
-        Ok(pb::AlarmResponse { header: self.maintenance_header(deadline).await?, alarms: Vec::new() })
     }
 
     /// Does nothing, because storaged reclaims disk space in the background.

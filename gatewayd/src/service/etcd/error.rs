@@ -37,6 +37,21 @@ pub(crate) enum EtcdError {
     TimedOut,
     InvalidToken,
     PermissionDenied,
+    UserExists,
+    UserNotFound,
+    RoleEmpty,
+    RoleExists,
+    RoleNotFound,
+    RoleNotGranted,
+    PermissionNotGiven,
+    PermissionNotGranted,
+    InvalidAuthManagement,
+    MemberNotFound,
+    InvalidPeerUrls,
+    PeerUrlExists,
+    NotLearner,
+    LearnerNotReady,
+    BadTransferee,
     /// An error that etcd's server does not define, with its complete text.
     Other(Code, String),
 }
@@ -72,6 +87,23 @@ impl EtcdError {
             EtcdError::TimedOut => (Code::Unavailable, "request timed out"),
             EtcdError::InvalidToken => (Code::Unauthenticated, "invalid auth token"),
             EtcdError::PermissionDenied => (Code::PermissionDenied, "permission denied"),
+            EtcdError::UserExists => (Code::FailedPrecondition, "user name already exists"),
+            EtcdError::UserNotFound => (Code::FailedPrecondition, "user name not found"),
+            EtcdError::RoleEmpty => (Code::InvalidArgument, "role name is empty"),
+            EtcdError::RoleExists => (Code::FailedPrecondition, "role name already exists"),
+            EtcdError::RoleNotFound => (Code::FailedPrecondition, "role name not found"),
+            EtcdError::RoleNotGranted => (Code::FailedPrecondition, "role is not granted to the user"),
+            EtcdError::PermissionNotGiven => (Code::InvalidArgument, "permission not given"),
+            EtcdError::PermissionNotGranted => (Code::FailedPrecondition, "permission is not granted to the role"),
+            EtcdError::InvalidAuthManagement => (Code::InvalidArgument, "invalid auth management"),
+            EtcdError::MemberNotFound => (Code::NotFound, "member not found"),
+            EtcdError::InvalidPeerUrls => (Code::InvalidArgument, "given member URLs are invalid"),
+            EtcdError::PeerUrlExists => (Code::FailedPrecondition, "Peer URLs already exists"),
+            EtcdError::NotLearner => (Code::FailedPrecondition, "can only promote a learner member"),
+            EtcdError::LearnerNotReady => {
+                (Code::FailedPrecondition, "can only promote a learner member which is in sync with leader")
+            }
+            EtcdError::BadTransferee => (Code::FailedPrecondition, "bad leader transferee"),
             EtcdError::Other(code, message) => (*code, message),
         }
     }
@@ -110,6 +142,11 @@ impl EtcdError {
             (_, Code::Unimplemented) => ErrorCode::Unsupported,
             _ => ErrorCode::BadRequest,
         }
+    }
+
+    /// Returns a native error with its own message and remedy.
+    pub(super) fn explaining(error: &ApiError) -> EtcdError {
+        EtcdError::Other(error.to_status().code(), format!("{}. {}", error.message, error.remedy))
     }
 
     /// Distinguishes missing credentials from invalid ones.
@@ -168,7 +205,7 @@ impl From<ApiError> for EtcdError {
             ErrorCode::OutcomeUnknown => EtcdError::TimedOut,
             ErrorCode::Unauthenticated => EtcdError::InvalidToken,
             ErrorCode::PermissionDenied => EtcdError::PermissionDenied,
-            _ => EtcdError::Other(error.to_status().code(), format!("{}. {}", error.message, error.remedy)),
+            _ => EtcdError::explaining(&error),
         }
     }
 }

@@ -1,8 +1,9 @@
 //! Decides when a call fails because this node has no leader, so that its client can use another node.
 
 use super::EtcdService;
-use mareedb_ipc::wire::{ETCD_GROUP, era};
+use mareedb_ipc::wire::{ETCD_GROUP, NodeId, era};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -31,6 +32,17 @@ impl EtcdService {
         })
     }
 
+    fn leader_and_term(&self) -> Option<(NodeId, u64)> {
+        let view = self.router.view()?;
+        let group = view.group(ETCD_GROUP)?;
+        Some((group.leader?, group.term))
+    }
+
+    /// Returns the number of elections that this process has seen after it first knew a leader.
+    pub(crate) fn leader_changes(&self) -> u64 {
+        self.leader_changes.load(Ordering::Relaxed)
+    }
+
     pub(super) fn follows_leader(&self) -> bool {
         self.has_leader() && !self.watches.feeds.is_stale()
     }
@@ -44,9 +56,14 @@ impl EtcdService {
 
     /// Notices a recovery of the group, and the loss of its leader while no calls arrive. Runs until the process exits.
     pub(crate) async fn track_leader(self: Arc<Self>) {
-        let mut view = self.router.calls().watch_view();
+        let (mut view, mut last_leader) = (self.router.calls().watch_view(), None);
         loop {
             self.check_leader();
+            if let Some(leader) = self.leader_and_term()
+                && last_leader.replace(leader).is_some_and(|last| last != leader)
+            {
+                self.leader_changes.fetch_add(1, Ordering::Relaxed);
+            }
             if let Some(term) = self.router.view().and_then(|view| Some(view.group(ETCD_GROUP)?.term)) {
                 self.reported.set_era(era(term));
             }

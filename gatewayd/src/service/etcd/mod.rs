@@ -1,5 +1,6 @@
 //! The operations of etcd's v3 API (docs/etcd.md). They work on a key space of their own, which is one Raft group.
 
+mod alarms;
 mod auth;
 mod cluster;
 mod concurrency;
@@ -12,6 +13,7 @@ mod kv;
 mod leader;
 mod lease;
 mod lease_lists;
+mod members;
 mod outcome;
 mod read;
 mod replica_keys;
@@ -19,16 +21,20 @@ mod snapshot_file;
 mod steps;
 #[cfg(test)]
 mod tests;
+mod users;
 mod watch;
 
 pub(crate) use error::EtcdError;
 pub(crate) use kv::Delivery;
+pub(crate) use members::is_learner;
 pub(crate) use read::{Elements, ListPart, Listed, Lists};
 pub(crate) use watch::{EVENTS_FIELD, Part, WatchReply};
 
 use crate::auth::Caller;
 use crate::limits::admission::{Kind, Slot};
 use crate::router::Router;
+use crate::service::auth::AuthService;
+use crate::service::cluster::ClusterAdmin;
 use crate::service::lease::Renewals;
 use crate::service::watch::WatchService;
 use mareedb_api::etcd as pb;
@@ -45,6 +51,8 @@ use tokio::time::{Instant, timeout_at};
 /// Serves the calls of the etcd API.
 pub(crate) struct EtcdService {
     router: Arc<Router>,
+    auth: Arc<AuthService>,
+    cluster: Arc<ClusterAdmin>,
     watches: watch::Watches,
     renewals: Arc<Renewals<lease::EtcdRenewal>>,
     /// Bounds the memory of the renewals that streams read ahead.
@@ -57,6 +65,9 @@ pub(crate) struct EtcdService {
     reported: freshness::Reported,
     /// The time since which this node has had no leader.
     leaderless_since: parking_lot::Mutex<Option<Instant>>,
+    /// The number of elections that this process has seen after it first knew a leader.
+    leader_changes: AtomicU64,
+    rejected_put: parking_lot::Mutex<alarms::RejectedPut>,
 }
 
 /// Returns the cluster's id as a non-zero number.
@@ -65,7 +76,12 @@ fn cluster_id(view: &ClusterView) -> u64 {
 }
 
 impl EtcdService {
-    pub(super) fn new(router: Arc<Router>, watches: &WatchService) -> Arc<EtcdService> {
+    pub(super) fn new(
+        router: Arc<Router>,
+        watches: &WatchService,
+        auth: Arc<AuthService>,
+        cluster: Arc<ClusterAdmin>,
+    ) -> Arc<EtcdService> {
         Arc::new(EtcdService {
             watches: watch::Watches::new(&router, watches),
             renewals: Renewals::new(router.clone()),
@@ -74,12 +90,16 @@ impl EtcdService {
             term: AtomicU64::new(1),
             reported: freshness::Reported::new(),
             leaderless_since: None.into(),
+            leader_changes: AtomicU64::new(0),
+            rejected_put: parking_lot::Mutex::default(),
+            auth,
+            cluster,
             router,
         })
     }
 
     /// Returns the id under which etcd clients know a node. Node ids start at 1.
-    fn member_id(&self, node: NodeId) -> u64 {
+    pub(crate) fn member_id(&self, node: NodeId) -> u64 {
         node.0
     }
 

@@ -9,6 +9,7 @@ mod differences;
 mod extremes;
 mod generator;
 mod scale;
+mod users;
 mod watches;
 
 use super::{EtcdClient, etcd_cluster};

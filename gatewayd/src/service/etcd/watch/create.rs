@@ -32,6 +32,18 @@ pub(super) enum Failure {
     Interrupted(ApiError),
 }
 
+impl Failure {
+    /// Returns the name of the closest native error code, for metrics.
+    pub(super) fn label(&self) -> &'static str {
+        match self {
+            Failure::Denied(error) => error.label(),
+            Failure::Rejected(_) => ErrorCode::BadRequest.as_str(),
+            Failure::Compacted => ErrorCode::RevisionCompacted.as_str(),
+            Failure::Interrupted(error) => error.code.as_str(),
+        }
+    }
+}
+
 impl From<ApiError> for Failure {
     fn from(error: ApiError) -> Failure {
         match error.code {

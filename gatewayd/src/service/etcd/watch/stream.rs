@@ -158,7 +158,8 @@ impl WatchStream {
             id = (self.next_id..i64::MAX).find(|id| !self.is_taken(*id)).unwrap_or(i64::MAX);
         }
         let (waker, is_first) = (self.ready.waker(id), self.watches.is_empty());
-        let watch = match Watch::open(&self.service, &self.caller, request, history, waker, is_first).await {
+        let opened = Watch::open(&self.service, &self.caller, request, history, waker, is_first);
+        let watch = match self.service.router.metrics.measure(CALL, opened, Failure::label).await {
             Ok(_) | Err(Failure::Compacted) if self.is_taken(id) => {
                 let reason = "mvcc: duplicate watch ID provided on the WatchStream";
                 return self.reject(Failure::Rejected(reason.into()), history);

@@ -1,0 +1,130 @@
+//! The NOSPACE alarm. Unlike etcd's, it is not stored and blocks nothing: it shows that puts are being rejected for
+//! lack of quota or disk space, and ends when they fit again.
+
+use super::{EtcdError, EtcdService};
+use crate::auth::{Caller, ReadConsistency, Requirement};
+use crate::router::{RETRY_DELAY, WriteKind};
+use mareedb_api::etcd as pb;
+use mareedb_api::values::Power;
+use mareedb_ipc::EtcdUsage;
+use mareedb_ipc::wire::view::GroupView;
+use mareedb_ipc::wire::{ETCD_GROUP, Revision};
+use pb::alarm_request::AlarmAction;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tonic::Code;
+
+/// The data never exceeds its quota, so it counts as full when less than this, and less than 1 %, is left.
+const MARGIN_BYTES: u64 = 64 << 10;
+/// The time within which storaged publishes the size of the data.
+const USAGE_DELAY: Duration = Duration::from_secs(1);
+
+/// The last put that this node rejected for lack of space. The default stands for none.
+#[derive(Clone, Copy, Default)]
+pub(super) struct RejectedPut {
+    bytes: u64,
+    /// The highest revision that this node had reported by then.
+    revision: u64,
+}
+
+/// Returns whether the quota is nearly used up, or has no space for the last rejected put.
+fn is_full(usage: &EtcdUsage, rejected: RejectedPut) -> bool {
+    let left = usage.quota_bytes.saturating_sub(usage.data_bytes);
+    // A put that exceeds the whole quota says nothing about others. A usage from before the put may be too low.
+    let is_blocked =
+        rejected.bytes <= usage.quota_bytes && (left < rejected.bytes || usage.revision < rejected.revision);
+    usage.quota_bytes > 0 && (is_blocked || left <= MARGIN_BYTES.min(usage.quota_bytes / 100))
+}
+
+impl EtcdService {
+    /// Raises the alarm on this node until a request of this size would fit.
+    pub(crate) fn on_put_rejected(&self, bytes: u64) {
+        *self.rejected_put.lock() = RejectedPut { bytes, revision: self.reported.revision().0 };
+    }
+
+    /// Returns the size of the local replica, or what the leader has reported if there is none.
+    fn usage(&self, group: &GroupView) -> EtcdUsage {
+        self.router.disk_space.etcd_usage().unwrap_or_else(|| EtcdUsage {
+            revision: self.reported.revision().0,
+            data_bytes: group.partition.as_ref().and_then(|partition| partition.bytes).unwrap_or(0),
+            quota_bytes: self.router.config.etcd.quota_bytes,
+            ..EtcdUsage::default()
+        })
+    }
+
+    /// Returns the ids of the members that have the alarm: those whose disks block puts, or this one for the quota.
+    pub(crate) fn members_without_space(&self) -> Vec<u64> {
+        let Some(view) = self.router.view() else { return Vec::new() };
+        let Some(group) = view.group(ETCD_GROUP) else { return Vec::new() };
+        let mut nodes = Vec::from_iter(self.router.blocking_disks(&view, group, WriteKind::Put).iter().map(|it| it.id));
+        let rejected = *self.rejected_put.lock();
+        if nodes.is_empty() && is_full(&self.usage(group), rejected) {
+            nodes.extend(view.me.id);
+        }
+        nodes.into_iter().map(|node| self.member_id(node)).collect()
+    }
+
+    /// Forgets the last rejected put, and returns the members whose alarm has ended.
+    async fn disarm(&self, caller: &Caller, revision: Revision, deadline: Instant) -> Result<Vec<u64>, EtcdError> {
+        let mut members = self.members_without_space();
+        if members.is_empty() {
+            return Ok(members);
+        }
+        let operator = Requirement::Privilege(Power::Operator);
+        self.router.allow(caller, "operator", operator, ReadConsistency::Local, deadline).await?;
+        *self.rejected_put.lock() = RejectedPut::default();
+        // A script checks the health next, which must reflect the keys that it has just deleted.
+        let until = deadline.min(Instant::now() + USAGE_DELAY);
+        while self.router.disk_space.etcd_usage().is_some_and(|it| it.revision < revision.0) && Instant::now() < until {
+            sleep(RETRY_DELAY).await;
+        }
+        let remaining = self.members_without_space();
+        members.retain(|member| !remaining.contains(member));
+        Ok(members)
+    }
+
+    /// Lists or disarms the alarms.
+    pub(crate) async fn alarm(
+        &self,
+        caller: &Caller,
+        request: pb::AlarmRequest,
+        deadline: Instant,
+    ) -> Result<pb::AlarmResponse, EtcdError> {
+        let revision = self.maintenance_revision(deadline).await?;
+        let members = match (request.action(), request.alarm()) {
+            (AlarmAction::Activate, _) => {
+                let message = "Maree-DB has no alarms to activate: maree-db-cli cluster status reports problems";
+                return Err(EtcdError::Other(Code::Unimplemented, message.into()));
+            }
+            (AlarmAction::Get, pb::AlarmType::None | pb::AlarmType::Nospace) => self.members_without_space(),
+            (AlarmAction::Deactivate, pb::AlarmType::Nospace) => self.disarm(caller, revision, deadline).await?,
+            (AlarmAction::Get | AlarmAction::Deactivate, _) => Vec::new(),
+        };
+        let alarm = |member_id| pb::AlarmMember { member_id, alarm: pb::AlarmType::Nospace.into() };
+        Ok(pb::AlarmResponse { header: self.header(revision), alarms: members.into_iter().map(alarm).collect() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_quota_is_full_within_its_margin_or_while_the_last_rejected_put_would_not_fit() {
+        const GB: u64 = 1_000_000_000;
+        for (quota_bytes, left, (bytes, revision), expected) in [
+            (0, 0, (10, 9), false),
+            (GB, MARGIN_BYTES + 1, (0, 0), false),
+            (GB, MARGIN_BYTES, (0, 0), true),
+            (1_000, 11, (0, 0), false),
+            (1_000, 10, (0, 0), true),
+            (1_000, 499, (500, 7), true),
+            (1_000, 500, (500, 7), false),
+            (1_000, 500, (500, 8), true),
+            (1_000, 500, (1_001, 8), false),
+        ] {
+            let usage = EtcdUsage { quota_bytes, data_bytes: quota_bytes - left, revision: 7, ..EtcdUsage::default() };
+            assert_eq!(is_full(&usage, RejectedPut { bytes, revision }), expected, "{usage:?}, {bytes} bytes");
+        }
+    }
+}

@@ -5,6 +5,7 @@
 pub mod backup;
 pub mod compare;
 pub mod cores;
+pub mod cutover;
 pub mod etcd;
 pub mod failover;
 pub mod footprint;

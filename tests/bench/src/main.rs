@@ -53,6 +53,8 @@ enum Command {
     Watch(mareedb_bench::watch::Args),
     /// Compare backup, restore and import throughput with the disk's read throughput.
     Backup(mareedb_bench::backup::Args),
+    /// Move a loaded etcd to Maree-DB, and measure how long its writers wait at the cut-over.
+    Cutover(mareedb_bench::cutover::Args),
     /// Measure the disk space reclaimed after deletes and overwrites, and compare it with etcd.
     Space(mareedb_bench::space::Args),
 }
@@ -119,6 +121,7 @@ async fn run(command: &Command) -> Result<(), String> {
         Command::Stall(args) => mareedb_bench::stall::run(args).await,
         Command::Watch(args) => mareedb_bench::watch::run(args).await,
         Command::Backup(args) => mareedb_bench::backup::run(args).await,
+        Command::Cutover(args) => mareedb_bench::cutover::run(args).await,
         Command::Space(args) => mareedb_bench::space::run(args).await,
     }
 }

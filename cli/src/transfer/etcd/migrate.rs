@@ -56,5 +56,5 @@ pub async fn migrate(source: &Source, load: &Load) -> Result<Exit, Failure> {
         let revision = final_revision(source, copied).await?;
         Ok(End { revision: revision.cast_unsigned(), last_keys: last_keys.filter(|_| revision == copied) })
     };
-    load.run(copied.cast_unsigned(), fill, &accounts).await
+    Box::pin(load.run(copied.cast_unsigned(), fill, &accounts)).await
 }

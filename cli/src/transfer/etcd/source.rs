@@ -13,7 +13,7 @@ use mareedb_api::etcd::maintenance_client::MaintenanceClient;
 use mareedb_api::etcd::watch_client::WatchClient;
 use mareedb_api::keys::{after_prefix, next_key};
 use mareedb_client::Channel;
-use mareedb_config::bounds::TTL_MS_MAX;
+use mareedb_config::bounds::ETCD_TTL_MS_MAX;
 use prost::Message;
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -209,7 +209,7 @@ impl Source {
             LeaseClient::new(channel).lease_time_to_live(request).await
         });
         let found = found.await?;
-        let millis = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1000).min(TTL_MS_MAX);
+        let millis = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1000).min(ETCD_TTL_MS_MAX);
         let ttl_ms = millis(found.granted_ttl);
         // etcd rounds down to whole seconds. Round up, so that keys never expire early.
         Ok((ttl_ms > 0).then(|| Lease { id, ttl_ms, remaining_ms: millis(found.ttl.saturating_add(1)).min(ttl_ms) }))

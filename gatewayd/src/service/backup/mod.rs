@@ -7,7 +7,6 @@ mod replace;
 
 use crate::auth::{Caller, ReadConsistency};
 use crate::limits::admission::Kind;
-use crate::limits::sizes::{check_length, etcd_key_bytes_max};
 use crate::router::{PartitionRef, Router, restoring, unexpected_response};
 use crate::service::auth::AuthService;
 use crate::service::cluster::ClusterAdmin;
@@ -111,7 +110,7 @@ impl BackupService {
                 if target == Target::Native || item.key.is_empty() {
                     self.router.check_key(field, &item.key)?;
                 } else {
-                    check_length(field, &item.key, etcd_key_bytes_max(&self.router.config.limits))?;
+                    self.router.check_etcd_key(field, &item.key, item.value.len())?;
                 }
                 let key = crate::text::display_key(&item.key);
                 self.router.check_value(format_args!("the value of {key} in the backup"), item.value.len() as u64)?;

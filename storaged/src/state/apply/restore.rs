@@ -191,7 +191,7 @@ pub(super) fn abandon(batch: &mut Batch) -> OpResult {
 
 /// Returns the reason why `item` cannot come from a valid backup, if any. `has_lease` is `false` if it refers to a
 /// lease that has not been restored.
-fn invalid_item(item: &Item, above: Revision, has_lease: bool) -> Option<String> {
+fn invalid_item(state: &StateRecord, item: &Item, above: Revision, has_lease: bool) -> Option<String> {
     let (created, modified) = (item.create_revision, item.mod_revision);
     if created.0 == 0 || created > modified || modified >= above || !(1..1 << 63).contains(&item.version) {
         return Some("a key with impossible revisions".into());
@@ -200,7 +200,7 @@ fn invalid_item(item: &Item, above: Revision, has_lease: bool) -> Option<String>
     if !has_lease || expiry.is_some_and(|expiry| expiry.due_ms > TTL_MS_MAX) {
         return Some("a key with an impossible expiry".into());
     }
-    validation::invalid_sizes(item.key.len(), item.value.len())
+    validation::invalid_sizes_in(state, item.key.len(), item.value.len())
         .or_else(|| validation::invalid_user(&item.by))
         .or_else(|| validation::invalid_on_expiry(expiry?.on_expiry.as_ref()?))
 }
@@ -227,11 +227,11 @@ fn fits_etcd(record: &Record) -> bool {
 }
 
 /// Returns the reason why a record cannot belong to an etcd at `revision`, whatever its other records are.
-pub(super) fn invalid_etcd_record(record: &Record, revision: Revision) -> Option<String> {
+pub(super) fn invalid_etcd_record(state: &StateRecord, record: &Record, revision: Revision) -> Option<String> {
     match record {
-        Record::Item(item) if fits_etcd(record) => invalid_item(item, revision.next(), true),
+        Record::Item(item) if fits_etcd(record) => invalid_item(state, item, revision.next(), true),
         Record::Lease { id, ttl_ms, remaining_ms, by: user } if *id != 0 && remaining_ms <= ttl_ms => {
-            validation::invalid_ttl(*ttl_ms).or_else(|| validation::invalid_user(user))
+            validation::invalid_etcd_ttl(state, *ttl_ms).or_else(|| validation::invalid_user(user))
         }
         _ => Some("a record that the etcd key space cannot contain".into()),
     }
@@ -252,7 +252,7 @@ fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyCont
                     || leases.contains(&lease)
                     || expiry::live_lease(batch, lease)?.is_some();
                 bytes += write::size(&item.key, Some(&item.value));
-                match invalid_item(item, above, has_lease) {
+                match invalid_item(&batch.state, item, above, has_lease) {
                     None if !context.range.contains(&item.key) => Some("a key of another partition".into()),
                     None if !keys.insert(&item.key) || batch.get(&keys::current(&item.key))?.is_some() => {
                         Some("a key that is there twice".into())
@@ -264,7 +264,7 @@ fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyCont
                 let is_new = leases.insert(*id) && batch.get(&keys::lease(*id))?.is_none();
                 // A native lease id is a revision, but etcd clients choose their own.
                 let is_valid = is_new && *id != 0 && (is_etcd || *id < above.0) && remaining_ms <= ttl_ms;
-                validation::invalid_ttl(*ttl_ms)
+                validation::invalid_etcd_ttl(&batch.state, *ttl_ms)
                     .or_else(|| validation::invalid_user(user))
                     .or_else(|| (!is_valid).then(|| "an impossible lease".into()))
             }

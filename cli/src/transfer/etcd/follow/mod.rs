@@ -85,7 +85,7 @@ impl<'a> Session<'a> {
     /// Follows etcd through its outages and compactions, and completes the import.
     async fn run(&mut self, mut follower: Follower<'a>) -> Result<Summary, Failure> {
         let drained = loop {
-            match self.follow(&mut follower).await {
+            match Box::pin(self.follow(&mut follower)).await {
                 Ok(drained) => break drained,
                 Err(stop) => self.recover(&mut follower, stop).await?,
             }
@@ -150,7 +150,7 @@ impl<'a> Session<'a> {
         loop {
             if timeout(KEYS_INTERVAL, self.requests.next()).await.is_ok() {
                 self.report.enter(State::CuttingOver, None);
-                let result = self.stop_writers(follower).await;
+                let result = Box::pin(self.stop_writers(follower)).await;
                 self.requests.clear();
                 let reason = match result {
                     Ok(Ok(drained)) => return Ok(drained),

@@ -79,11 +79,11 @@ fn check(batch: &Batch, updates: &[Update], revision: Revision, context: &ApplyC
                 if let Record::Item(item) = record {
                     final_sizes.insert(&item.key, write::size(&item.key, Some(&item.value)));
                 }
-                restore::invalid_etcd_record(record, revision)
+                restore::invalid_etcd_record(&batch.state, record, revision)
             }
             Update::DeleteKey(key) => {
                 final_sizes.insert(key, 0);
-                validation::invalid_sizes(key.len(), 0)
+                validation::invalid_sizes_in(&batch.state, key.len(), 0)
             }
             Update::DeleteLease(_) => None,
         };
@@ -166,7 +166,7 @@ pub(super) fn finish(
 fn last_events(batch: &Batch, keys: &[Bytes]) -> Result<Option<Vec<write::RestoredEvent>>, StoreError> {
     let (mut events, mut seen) = (Vec::new(), BTreeSet::new());
     for key in keys {
-        if validation::invalid_sizes(key.len(), 0).is_some() || !seen.insert(key) {
+        if validation::invalid_sizes_in(&batch.state, key.len(), 0).is_some() || !seen.insert(key) {
             return Ok(None);
         }
         match write::current(batch, key)? {

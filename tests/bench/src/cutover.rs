@@ -120,7 +120,17 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let endpoint = target.cluster().ok_or("the target is not a Maree-DB cluster")?.nodes[0].grpc();
 
     let mut command = Command::new(this_server()?.with_file_name("maree-db-cli"));
-    command.env_clear().args(["--endpoint", &endpoint, "-o", "json", "import", "--space", "etcd", "--follow", "--fence"]);
+    command.env_clear().args([
+        "--endpoint",
+        &endpoint,
+        "-o",
+        "json",
+        "import",
+        "--space",
+        "etcd",
+        "--follow",
+        "--fence",
+    ]);
     command.args(["--etcd", &source.addrs[0].to_string()]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut import = Import(spawn_child(command).map_err(to_text)?);
     let (input, output) = import.0.stdin.take().zip(import.0.stdout.take()).ok_or("the import has no pipes")?;

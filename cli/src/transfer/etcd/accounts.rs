@@ -96,8 +96,8 @@ pub async fn warn_if_open(connection: &Connection) {
     let security = crate::node::get_status(connection).await.ok().and_then(|status| status.security);
     if security.is_none_or(|security| security.auth_mode != "closed") {
         output::to_stderr(
-            "warning: etcd requires credentials, but anonymous clients can read and write the keys in this cluster.\n         \
-             Add users, and require authentication: see docs/users.md.\n",
+            "warning: etcd requires credentials, but anonymous clients can read and write the keys in this \
+             cluster.\n         Add users, and require authentication: see docs/users.md.\n",
         );
     }
 }
@@ -159,7 +159,8 @@ impl Accounts {
         if !commands.is_empty() {
             let lines: String = commands.iter().map(|line| format!("  {line}\n")).collect();
             output::to_stderr(&format!(
-                "note: etcd's users and roles are not imported. These commands add them, and ask for the passwords:\n{lines}"
+                "note: etcd's users and roles are not imported. These commands add them, and ask for the \
+                 passwords:\n{lines}"
             ));
         }
         if self.is_protected {

@@ -1,5 +1,5 @@
-//! Stops the writes to an etcd during a cut-over, with a CORRUPT alarm. etcd then rejects every write and ends no lease,
-//! but serves reads and watches. Its NOSPACE alarm would let deletions through.
+//! Stops the writes to an etcd during a cut-over, with a CORRUPT alarm. etcd then rejects every write and ends no
+//! lease, but serves reads and watches. Its NOSPACE alarm would let deletions through.
 //!
 //! RESTORE-5: the alarm stays only if the cut-over succeeds. A separate process raises it, and clears it when its
 //! standard input ends without the command to keep it. This also covers an import that is killed.

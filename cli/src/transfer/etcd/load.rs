@@ -18,8 +18,8 @@ use mareedb_client::backup::{Counts, EtcdImport, ImportOptions};
 use mareedb_client::{Client, Connection};
 
 /// Follows the error of an import that has started.
-pub(super) const INCOMPLETE: &str = "note: the import is incomplete. The etcd key space serves no requests until you run \
-    the command again,\n      or discard the import with: maree-db-cli restore --abandon\n";
+pub(super) const INCOMPLETE: &str = "note: the import is incomplete. The etcd key space serves no requests until you \
+    run the command again,\n      or discard the import with: maree-db-cli restore --abandon\n";
 
 pub(super) fn lease_record(Lease { id, ttl_ms, remaining_ms }: Lease) -> v1::BackupRecord {
     let lease = backup_record::Lease { lease: id.cast_unsigned(), ttl_ms, by: String::new() };
@@ -44,8 +44,8 @@ pub async fn warn_if_disabled(connection: &Connection) {
     let Ok(status) = crate::cluster::get_status(connection).await else { return };
     if status.etcd.is_none_or(|etcd| etcd.state == EtcdApiState::Disabled.as_str()) {
         output::to_stderr(
-            "warning: etcd clients will not see the keys until the etcd API is enabled. Once the keys are complete, set\n         \
-             enabled = true in the [etcd] section, and restart the nodes.\n",
+            "warning: etcd clients will not see the keys until the etcd API is enabled. Once the keys are complete, \
+             set\n         enabled = true in the [etcd] section, and restart the nodes.\n",
         );
     }
 }

@@ -1,8 +1,8 @@
 //! Verifies the certificate of an etcd, which is often self-signed.
 //!
-//! Such a certificate is trusted if `--etcd-ca` contains exactly that certificate. The file then identifies the server's
-//! key, so the names and dates in the certificate do not matter. `etcd --auto-tls` never renews its certificate, and
-//! gives it a P-521 key, which the TLS library cannot verify by itself.
+//! Such a certificate is trusted if `--etcd-ca` contains exactly that certificate. The file then identifies the
+//! server's key, so the names and dates in the certificate do not matter. `etcd --auto-tls` never renews its
+//! certificate, and gives it a P-521 key, which the TLS library cannot verify by itself.
 
 use mareedb_tls::rustls::client::WebPkiServerVerifier;
 use mareedb_tls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};

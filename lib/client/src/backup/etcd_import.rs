@@ -112,8 +112,8 @@ impl EtcdImport<'_> {
         self.finish_after(revision, None).await
     }
 
-    /// Works like [`EtcdImport::finish`]. If `last_keys` lists the keys that `revision` has put or deleted, in the order
-    /// of their events, a watch can start at that revision. Otherwise it is reported as compacted.
+    /// Works like [`EtcdImport::finish`]. If `last_keys` lists the keys that `revision` has put or deleted, in the
+    /// order of their events, a watch can start at that revision. Otherwise it is reported as compacted.
     ///
     /// # Errors
     /// Returns an [`Error`] if a limit is exceeded or a request fails.

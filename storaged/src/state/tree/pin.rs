@@ -79,7 +79,8 @@ impl Pin {
         Ok(self.snapshot.get(key)?.and_then(|stored| pointer_in(key, &stored)))
     }
 
-    /// Counts the value of `key` as unreferenced if it is in a value file. This only brings the file's next check forward.
+    /// Counts the value of `key` as unreferenced if it is in a value file. This only brings the file's next check
+    /// forward.
     pub(crate) fn release_value(&self, key: &[u8]) -> Result<(), StoreError> {
         if let Some(pointer) = self.pointer_of(key)? {
             self.tree.values().release(&pointer);

@@ -101,6 +101,14 @@ fn next_after(last: &Item, order: Order) -> Bytes {
 }
 
 impl KvService {
+    /// Reads one page of a range, with at most `limit` items, for a caller that does not send it to a client.
+    ///
+    /// # Errors
+    /// See docs/errors.md.
+    pub async fn page(&self, caller: &Caller, request: &v1::RangeRequest, limit: u32) -> Result<Page, ApiError> {
+        self.page_in_turn(caller, request, limit, &mut self.router.turn(request.timeout_ms)?).await
+    }
+
     /// Reads one page of a range, with at most `limit` items. It reserves no memory, unlike [`Self::page_in_turn`].
     pub(crate) async fn page_with_deadline(
         &self,

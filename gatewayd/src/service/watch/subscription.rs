@@ -13,7 +13,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture};
 use mareedb_api::ApiError;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::local_query::{Change, Position};
+use mareedb_ipc::wire::stable::local_query::Position;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,7 +1,7 @@
 //! The `import` command, which validates the entire input and then writes it in multiple transactions.
 
 use super::file::{self, Entries, Entry};
-use super::{FileFormat, Space, etcd};
+use super::{FileFormat, Space, etcd, snapshot};
 use crate::failure::{Exit, Failure};
 use crate::kv::bytes_of;
 use crate::output::{self, Format, readable};
@@ -31,7 +31,7 @@ const BATCH_BYTES: usize = 512 << 10;
 /// Import keys.
 #[derive(Args)]
 pub struct Import {
-    /// File to import, or - for standard input.
+    /// File to import, or - for standard input. With --space etcd, it is a file from etcdctl snapshot save.
     #[arg(required_unless_present = "etcd")]
     file: Option<PathBuf>,
     /// File format. By default, input that starts with a brace is read as JSON lines, and other input as CSV.
@@ -52,6 +52,9 @@ pub struct Import {
     /// Import only the etcd keys with this prefix.
     #[arg(long, requires = "etcd", conflicts_with = "file")]
     prefix: Option<OsString>,
+    /// Accept an etcd database that has no checksum, such as the file member/snap/db of a stopped etcd.
+    #[arg(long, requires = "space", conflicts_with = "etcd")]
+    skip_hash_check: bool,
     /// Validate the entire input without writing anything.
     #[arg(long)]
     dry_run: bool,
@@ -314,9 +317,13 @@ impl Import {
     }
 
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
+        if let Some(path) = self.file.as_ref().filter(|_| self.is_restore()) {
+            let options = self.load_options();
+            return Box::pin(etcd::import_file(path, !self.skip_hash_check, connection, options, format)).await;
+        }
         if self.is_restore() {
             let Some(url) = self.etcd.as_ref().filter(|_| self.prefix.is_none()) else {
-                let reason = "--space etcd imports a whole etcd: specify --etcd URL, without a file or --prefix";
+                let reason = "--space etcd imports a whole etcd: omit --prefix";
                 return Err(Failure::Usage(reason.into()));
             };
             let source = etcd::Source::connect(url, &self.access).await?;
@@ -332,6 +339,10 @@ impl Import {
             return Err(Failure::Usage("--replace and --follow need --space etcd; nothing was imported".into()));
         }
         let Input { file: input, name } = self.input(&connection).await?;
+        if snapshot::bolt::has_magic(&input) {
+            let reason = format!("{} is an etcd snapshot: add --space etcd; nothing was imported", name.display());
+            return Err(Failure::Usage(reason));
+        }
         let location = |line| match self.etcd {
             Some(_) => format!("key number {line} of {}", name.display()),
             None => format!("{}:{line}", name.display()),

@@ -4,6 +4,7 @@ mod etcd;
 mod export;
 mod file;
 mod import;
+mod snapshot;
 
 pub use etcd::{FenceKeeper, warn_if_disabled};
 pub use export::Export;

@@ -7,6 +7,7 @@ mod cluster;
 mod differential;
 mod follow;
 mod import;
+mod import_file;
 mod large;
 mod monitoring;
 mod operations;

@@ -112,6 +112,11 @@ impl RealEtcd {
         format!("http://{}", self.addr)
     }
 
+    /// Returns the path of the member's database.
+    pub fn database(&self) -> PathBuf {
+        self.dir.path().join("default.etcd/member/snap/db")
+    }
+
     /// Returns the errors that etcd has logged.
     pub fn log(&self) -> String {
         fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()

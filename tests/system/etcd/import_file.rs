@@ -62,7 +62,7 @@ async fn a_snapshot_file_is_imported_only_if_it_is_intact_and_fits() {
         (&intact[..intact.len() - 1], "truncated"),
         (&intact[..intact.len() / 2], "truncated"),
         (without_checksum, "--skip-hash-check"),
-        (b"key,value\n", "not an etcd snapshot"),
+        ("key,value\n".as_bytes(), "not an etcd snapshot"),
     ] {
         fs::write(&other, damaged).unwrap();
         let text = import(node, &other, &["--replace", "--yes"], 1);

@@ -67,6 +67,11 @@ impl Io {
         self.config.tls.mode == TlsMode::Required
     }
 
+    /// Whether gatewayd may require node certificates. In permissive mode, it does so once the cluster has users.
+    pub(super) fn has_tls(&self) -> bool {
+        self.config.tls.mode != TlsMode::Off
+    }
+
     /// Returns the settings that this node writes to the log when it leads.
     pub(super) fn rules(&self) -> Rules {
         let (limits, storage) = (&self.config.limits, &self.config.storage);

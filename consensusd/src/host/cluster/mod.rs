@@ -324,7 +324,7 @@ impl Cluster {
     /// Handles a bootstrap message. `is_member` is true if the sender is a member.
     pub(super) fn bootstrap_message(&mut self, from: &NodeIdentity, is_member: bool, message: Message, now: u64) {
         // SEC-4: a removal is persisted, so it is not accepted from a node without a local member record.
-        let is_known = !self.io.requires_tls() || self.others().any(|member| Some(member.id) == from.id);
+        let is_known = !self.io.has_tls() || self.others().any(|member| Some(member.id) == from.id);
         if let (Message::Removed(cluster), true) = (&message, is_member && is_known) {
             return self.removal_reported(*cluster);
         }

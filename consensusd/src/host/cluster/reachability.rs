@@ -239,9 +239,9 @@ impl Cluster {
     }
 
     /// Whether nodes without a local member record are accepted (MEM-2). SEC-4: a removed node still has its
-    /// certificate, so when TLS is required, the metadata from a known leader takes precedence.
+    /// certificate, so with TLS, the metadata from a known leader takes precedence.
     fn accepts_unknown_nodes(&self) -> bool {
-        !self.io.requires_tls()
+        !self.io.has_tls()
             || self.io.config.cluster.bft_mode
             || self.io.now() >= self.reachability.led_at + LEADERLESS_MS
     }

@@ -112,8 +112,8 @@ impl Host {
             | Frame::PartitionReports(_)
             | Frame::Bft(_)
                 if !is_member => {}
-            // SEC-4: when TLS is required, responses are accepted only from members.
-            Frame::Response { .. } if !is_member && io.requires_tls() => {}
+            // SEC-4: with TLS, responses are accepted only from members.
+            Frame::Response { .. } if !is_member && io.has_tls() => {}
             Frame::Founding(_) | Frame::Authenticated { .. } => {}
             Frame::Bft(message) => {
                 if let (Some(node), Some(validator)) = (from.identity.id, self.mode.validator_mut()) {

@@ -286,6 +286,7 @@ faults! {
     NoWarning,
     OnExpiryOverwrites,
     OnExpiryRecreates,
+    OneApplyThread,
     OneEncoding,
     OperatorIsAdmin,
     PartitionsNotAwaited,

@@ -6,6 +6,7 @@
 use super::threads::Request;
 use mareedb_ipc::wire::{GroupId, ReplicaId};
 use mareedb_ipc::world::now;
+use mareedb_planted::planted;
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -84,6 +85,7 @@ impl ApplyQueue {
 
     /// Returns whether the caller should start a further thread, because a job has waited too long for one.
     pub(super) fn needs_thread(&self) -> bool {
+        planted!(OneApplyThread => return false);
         let mut state = self.state.lock();
         if state.has_idle_thread || !(1..THREADS_MAX).contains(&state.running.len()) {
             return false;

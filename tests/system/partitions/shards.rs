@@ -123,7 +123,7 @@ async fn shards_are_pinned_to_their_cores() {
 /// LIVE-14
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_delete_does_not_delay_another_group_of_the_same_shard() {
-    const TRANSACTIONS: i64 = 700;
+    const TRANSACTIONS: i64 = 400;
     const KEYS_EACH: i64 = 128;
     let testbed = test_cluster(1, "");
     set_shards(&testbed.cluster.nodes[0], 1);

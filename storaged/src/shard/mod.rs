@@ -46,7 +46,7 @@ use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
 use open::LogSource;
 use responses::Responder;
-use set::ShardSet;
+use set::{FIRST_SHARD, ShardSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use threads::Shared;
@@ -80,12 +80,15 @@ impl Parts {
 /// Runs the shard on this thread until it exits. `log` is `None` if the shard has none yet. The shard sleeps on
 /// `doorbell` when idle.
 pub(crate) fn run(mut parts: Parts, log: Option<Log>, doorbell: Doorbell) -> ExitReason {
-    pin(&parts);
-    let executor = match make_executor(parts.config.storage.io) {
+    let shard = parts.source.shard;
+    pin(&parts.config, shard);
+    let executor = match make_executor(parts.config.storage.io, shard) {
         Ok(executor) => executor,
         Err(exit_reason) => return exit_reason,
     };
-    parts.status_page.set(Gauge::UsesIoThreads, u64::from(executor.is_none()));
+    if shard == FIRST_SHARD {
+        parts.status_page.set(Gauge::UsesIoThreads, u64::from(executor.is_none()));
+    }
     parts.announce();
     let log = match log.map_or_else(|| unused::await_log(&mut parts, &doorbell), Ok) {
         Ok(log) => log,
@@ -100,7 +103,7 @@ pub(crate) fn run(mut parts: Parts, log: Option<Log>, doorbell: Doorbell) -> Exi
             run_on(parts, log, writer, Executor { doorbell, written, is_fast: false }).await
         });
     }
-    let writer = writer::threads::Writer::new(disk, &parts.set.mailbox(parts.source.shard).doorbell);
+    let writer = writer::threads::Writer::new(disk, &parts.set.mailbox(shard).doorbell);
     match writer {
         // The future never waits for another task, so `block_on` is sufficient.
         Ok(writer) => futures::executor::block_on(run_on(parts, log, writer, Thread(doorbell))),
@@ -109,9 +112,8 @@ pub(crate) fn run(mut parts: Parts, log: Option<Log>, doorbell: Doorbell) -> Exi
 }
 
 /// Pins this thread to the shard's core, if it has one. The shard's other threads inherit that.
-fn pin(parts: &Parts) {
-    let shard = parts.source.shard;
-    let Some(core) = parts.config.shard_core(shard) else {
+fn pin(config: &Config, shard: u16) {
+    let Some(core) = config.shard_core(shard) else {
         return;
     };
     let mut cores = CpuSet::new();
@@ -122,7 +124,7 @@ fn pin(parts: &Parts) {
 }
 
 /// Creates the shard's io_uring executor, or returns `None` if threads write the log.
-fn make_executor(io: StorageIo) -> Result<Option<glommio::LocalExecutor>, ExitReason> {
+fn make_executor(io: StorageIo, shard: u16) -> Result<Option<glommio::LocalExecutor>, ExitReason> {
     if io == StorageIo::Threads {
         return Ok(None);
     }
@@ -131,8 +133,9 @@ fn make_executor(io: StorageIo) -> Result<Option<glommio::LocalExecutor>, ExitRe
         Err(error) => error,
     };
     let exit = exit_code_without_executor(error.raw_os_error());
-    if io == StorageIo::Auto && exit == ExitCode::OsUnfit {
-        tracing::warn!(%error, "io_uring has become unavailable since the node started; \
+    // All processes of a user share the limit on locked memory, so it may suffice for only some of the shards.
+    if io == StorageIo::Auto && (exit == ExitCode::OsUnfit || shard != FIRST_SHARD) {
+        tracing::warn!(shard, %error, "io_uring has become unavailable since the node started; \
              falling back to threads for log writes");
         return Ok(None);
     }

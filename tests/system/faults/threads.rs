@@ -16,7 +16,7 @@ fn workers(node: &Node) -> Vec<Pid> {
 }
 
 /// Stops threads while `work` runs. They are traced by a thread of their own, and resume when it exits.
-fn while_stopped(threads: &[Pid], work: impl FnOnce() + Send) {
+pub(super) fn while_stopped(threads: &[Pid], work: impl FnOnce() + Send) {
     let trace = || {
         for thread in threads {
             for request in [libc::PTRACE_SEIZE, libc::PTRACE_INTERRUPT] {

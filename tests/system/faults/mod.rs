@@ -2,6 +2,7 @@
 
 mod chaos;
 mod clock;
+mod consensus_threads;
 mod disk;
 mod kills;
 mod pauses;

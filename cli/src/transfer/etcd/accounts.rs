@@ -3,47 +3,13 @@
 
 use super::Source;
 use crate::output::{self, readable};
-use bytes::Bytes;
+use mareedb_api::etcd::permission::Type;
+use mareedb_api::etcd::{self as pb, Permission};
 use mareedb_api::keys::after_prefix;
 use mareedb_client::Connection;
-use prost::Message;
 use tonic::Status;
 
 const ROOT: &str = "root";
-const READ: i32 = 0;
-const READ_WRITE: i32 = 2;
-
-/// A request for one user or role. The requests for all of them have no fields.
-#[derive(Clone, PartialEq, Message)]
-struct Name {
-    #[prost(string, tag = "1")]
-    name: String,
-}
-
-/// The response that lists all users, all roles, or the roles of one user.
-#[derive(Clone, PartialEq, Message)]
-struct Names {
-    #[prost(string, repeated, tag = "2")]
-    names: Vec<String>,
-}
-
-/// The response that lists the permissions of a role.
-#[derive(Clone, PartialEq, Message)]
-struct Permissions {
-    #[prost(message, repeated, tag = "2")]
-    permissions: Vec<Permission>,
-}
-
-/// etcd's `authpb.Permission`.
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Permission {
-    #[prost(int32, tag = "1")]
-    pub(super) kind: i32,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub(super) key: Bytes,
-    #[prost(bytes = "bytes", tag = "3")]
-    pub(super) range_end: Bytes,
-}
 
 /// How an etcd controls access to its keys.
 #[derive(Default)]
@@ -61,33 +27,31 @@ fn quoted(word: &str) -> String {
     if is_plain { word.into() } else { format!("'{}'", readable(word.as_bytes()).replace('\'', r"'\''")) }
 }
 
-impl Permission {
-    /// Returns the option that grants exactly this permission, if there is one.
-    fn option(&self) -> Option<String> {
-        let prefix = match (&self.key[..], &self.range_end[..]) {
-            ([] | [0], [0]) => "",
-            (key @ [_, ..], end) if *end == *after_prefix(key) => std::str::from_utf8(key).ok()?,
-            _ => return None,
-        };
-        let option = match self.kind {
-            _ if prefix.contains(char::is_control) => return None,
-            READ => "--etcd-read",
-            READ_WRITE => "--etcd-write",
-            _ => return None,
-        };
-        Some(format!(" {option}={}", quoted(prefix)))
-    }
+/// Returns the option that grants exactly this permission, if there is one.
+fn option_for(permission: &Permission) -> Option<String> {
+    let prefix = match (&permission.key[..], &permission.range_end[..]) {
+        ([] | [0], [0]) => "",
+        (key @ [_, ..], end) if *end == *after_prefix(key) => std::str::from_utf8(key).ok()?,
+        _ => return None,
+    };
+    let option = match Type::try_from(permission.perm_type).ok()? {
+        _ if prefix.contains(char::is_control) => return None,
+        Type::Read => "--etcd-read",
+        Type::Readwrite => "--etcd-write",
+        Type::Write => return None,
+    };
+    Some(format!(" {option}={}", quoted(prefix)))
+}
 
-    fn describe(&self) -> String {
-        let access = match self.kind {
-            READ => "read",
-            READ_WRITE => "read and write",
-            _ => "only write",
-        };
-        match (readable(&self.key), &self.range_end[..]) {
-            (key, []) => format!("{access} the single key '{key}'"),
-            (key, end) => format!("{access} the keys from '{key}' to '{}'", readable(end)),
-        }
+fn describe(permission: &Permission) -> String {
+    let access = match permission.perm_type() {
+        Type::Read => "read",
+        Type::Readwrite => "read and write",
+        Type::Write => "only write",
+    };
+    match (readable(&permission.key), &permission.range_end[..]) {
+        (key, []) => format!("{access} the single key '{key}'"),
+        (key, end) => format!("{access} the keys from '{key}' to '{}'", readable(end)),
     }
 }
 
@@ -118,16 +82,19 @@ impl Accounts {
     }
 
     async fn list(&mut self, source: &Source) -> Result<(), Status> {
-        let names = async |path: &'static str, name: &str| {
-            source.unary::<_, Names>(path, Name { name: name.into() }).await.map(|response| response.names)
-        };
-        for name in names("/etcdserverpb.Auth/RoleList", "").await? {
-            let role: Permissions = source.unary("/etcdserverpb.Auth/RoleGet", Name { name: name.clone() }).await?;
-            self.roles.push((name, role.permissions));
+        let all: pb::AuthRoleListResponse =
+            source.unary("/etcdserverpb.Auth/RoleList", pb::AuthRoleListRequest {}).await?;
+        for name in all.roles {
+            let request = pb::AuthRoleGetRequest { role: name.clone() };
+            let role: pb::AuthRoleGetResponse = source.unary("/etcdserverpb.Auth/RoleGet", request).await?;
+            self.roles.push((name, role.perm));
         }
-        for name in names("/etcdserverpb.Auth/UserList", "").await? {
-            let roles = names("/etcdserverpb.Auth/UserGet", &name).await?;
-            self.users.push((name, roles));
+        let all: pb::AuthUserListResponse =
+            source.unary("/etcdserverpb.Auth/UserList", pb::AuthUserListRequest {}).await?;
+        for name in all.users {
+            let request = pb::AuthUserGetRequest { name: name.clone() };
+            let user: pb::AuthUserGetResponse = source.unary("/etcdserverpb.Auth/UserGet", request).await?;
+            self.users.push((name, user.roles));
         }
         Ok(())
     }
@@ -141,10 +108,10 @@ impl Accounts {
             lines.push("maree-db-cli role add root --power admin,backup --etcd-write ''".into());
         }
         for (name, permissions) in self.roles.iter().filter(|(name, _)| name != ROOT) {
-            let options: String = permissions.iter().filter_map(Permission::option).collect();
+            let options: String = permissions.iter().filter_map(option_for).collect();
             lines.push(format!("maree-db-cli role add {}{options}", quoted(name)));
-            let omitted = permissions.iter().filter(|permission| permission.option().is_none());
-            lines.extend(omitted.map(|it| format!("# no equivalent: the role {} may {}", quoted(name), it.describe())));
+            let omitted = permissions.iter().filter(|permission| option_for(permission).is_none());
+            lines.extend(omitted.map(|it| format!("# no equivalent: the role {} may {}", quoted(name), describe(it))));
         }
         for (name, roles) in &self.users {
             let options: String = roles.iter().map(|role| format!(" --role={}", quoted(role))).collect();
@@ -176,17 +143,17 @@ mod tests {
     #[test]
     fn only_exact_permissions_become_options() {
         for (kind, key, range_end, expected) in [
-            (READ, "/a/", "/a0", Some(" --etcd-read=/a/")),
-            (READ_WRITE, "\0", "\0", Some(" --etcd-write=''")),
-            (READ_WRITE, "it's", "it't", Some(r" --etcd-write='it'\''s'")),
-            (READ, "/a/", "", None),
-            (READ, "/a/", "/b", None),
-            (READ, "/a/", "\0", None),
-            (READ, "a\n", "a\x0b", None),
-            (1, "/a/", "/a0", None),
+            (Type::Read, "/a/", "/a0", Some(" --etcd-read=/a/")),
+            (Type::Readwrite, "\0", "\0", Some(" --etcd-write=''")),
+            (Type::Readwrite, "it's", "it't", Some(r" --etcd-write='it'\''s'")),
+            (Type::Read, "/a/", "", None),
+            (Type::Read, "/a/", "/b", None),
+            (Type::Read, "/a/", "\0", None),
+            (Type::Read, "a\n", "a\x0b", None),
+            (Type::Write, "/a/", "/a0", None),
         ] {
-            let permission = Permission { kind, key: key.into(), range_end: range_end.into() };
-            assert_eq!(permission.option().as_deref(), expected, "{permission:?}");
+            let permission = Permission { perm_type: kind.into(), key: key.into(), range_end: range_end.into() };
+            assert_eq!(option_for(&permission).as_deref(), expected, "{permission:?}");
         }
     }
 }

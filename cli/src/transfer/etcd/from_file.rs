@@ -1,6 +1,6 @@
 //! Imports one of etcd's snapshot files into the etcd key space (ETCD-11).
 
-use super::accounts::{Accounts, Permission};
+use super::accounts::Accounts;
 use super::load::{End, Load, Options, key_record, lease_record};
 use super::source::Lease;
 use crate::failure::{Exit, Failure};
@@ -47,8 +47,8 @@ fn to_lease(lease: records::Lease) -> Lease {
 
 fn accounts(snapshot: &Snapshot<'_, File>) -> Accounts {
     let text = |name: &Vec<u8>| String::from_utf8_lossy(name).into_owned();
-    let permission = |it: &records::Permission| Permission {
-        kind: it.kind,
+    let permission = |it: &records::Permission| mareedb_api::etcd::Permission {
+        perm_type: it.kind,
         key: it.key.clone().into(),
         range_end: it.range_end.clone().into(),
     };

@@ -409,7 +409,7 @@ impl Grant {
         self.etcd.read.covers(keys)
     }
 
-    pub(super) fn can_write_etcd(&self, keys: Keys<'_>) -> bool {
+    pub(crate) fn can_write_etcd(&self, keys: Keys<'_>) -> bool {
         self.etcd.write.covers(keys)
     }
 

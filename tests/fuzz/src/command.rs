@@ -12,7 +12,7 @@ use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::stable::local_query::{ChangesQuery, Detail, Filter, LocalQuery, LocalQueryKind, Position};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
-use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
+use mareedb_ipc::wire::stable::restore::{Record, Replacement, RestoreStep};
 use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, Head};
 use mareedb_ipc::wire::tamperlock::ChainQuery;
 use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision};
@@ -286,7 +286,6 @@ fn ops_of_level_3() -> Vec<Op> {
     vec![
         Op::Restore(Box::new(step)),
         Op::AbandonRestore,
-        Op::Replace(Box::new(mareedb_ipc::wire::stable::restore::Replacement { backup: 2, deletes_data: true })),
         Op::Retain { prefix: key("a"), history_ms: 1_000 },
         Op::Put { key: key("a"), value: key("2") },
         Op::Grant { ttl_ms },
@@ -299,6 +298,8 @@ fn ops_of_level_3() -> Vec<Op> {
         Op::Count { start: start(), end: end() },
         Op::ExpireDue,
         Op::DeleteRange { start: start(), end: end(), in_parts: true },
+        Op::Replace(Box::new(Replacement { backup: 2, deletes_data: true })),
+        Op::Replace(Box::new(Replacement { backup: 2, deletes_data: true })),
     ]
 }
 

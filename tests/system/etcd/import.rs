@@ -89,7 +89,7 @@ async fn import_warns_of_unseen_keys_and_lost_protection_and_accepts_a_self_sign
     let dir = tempfile::tempdir().unwrap();
     // This certificate is marked as a CA, like those from `openssl req -x509`.
     let authority = Authority::new(cli_path(), dir.path()).unwrap();
-    let [certificate, key] = ["ca.pem", "ca.key"].map(|name| authority.file(name).display().to_string());
+    let [certificate, key] = ["ca.pem", "ca.key"].map(|name| authority.dir.join(name).display().to_string());
     let flags = ["--cert-file", &certificate, "--key-file", &key];
     let (Some(real), testbed) = tokio::join!(RealEtcd::start_with_tls(&flags), etcd_cluster(1, "")) else { return };
     let (node, url) = (&testbed.cluster.nodes[0], real.tls_url());
@@ -109,7 +109,7 @@ async fn import_warns_of_unseen_keys_and_lost_protection_and_accepts_a_self_sign
         code_and_text(command.args(options).output().unwrap())
     };
 
-    let other = Authority::new(cli_path(), &dir.path().join("other")).unwrap().file("ca.pem");
+    let other = Authority::new(cli_path(), &dir.path().join("other")).unwrap().file("ca");
     let (code, untrusted) = import(other.to_str().unwrap(), &[]);
     assert!(code == 1 && untrusted.contains("certificate"), "{untrusted}");
     let (code, native) = import(&certificate, &[]);
@@ -136,7 +136,7 @@ async fn import_warns_of_unseen_keys_and_lost_protection_and_accepts_a_self_sign
 
 /// RESTORE-1, RESTORE-2, RESTORE-4
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rehearsal_is_replaced_only_by_an_admin_who_confirms_it() {
+async fn a_rehearsal_is_replaced_only_with_permission_and_a_confirmation() {
     let protected = serving_etcd(test_cluster(1, "").protected_by(Protection::Users));
     let (Some(real), mut testbed) = tokio::join!(RealEtcd::start(), protected) else { return };
     let (node, url) = (&testbed.cluster.nodes[0], real.url());

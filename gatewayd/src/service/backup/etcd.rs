@@ -109,7 +109,11 @@ impl BackupService {
         if starts_import && self.router.replica_status(ReadConsistency::Linearizable, deadline).await?.is_restoring {
             return Err(step_error(restoring()));
         }
-        if is_dry_run && (request.replace || !exists) {
+        if is_dry_run && request.replace {
+            // A restore must learn of a missing permission before it deletes the native keys.
+            return self.authorize_deletion(caller, target, deadline).await.map(|()| v1::RestoreResponse::default());
+        }
+        if is_dry_run && !exists {
             return Ok(v1::RestoreResponse::default());
         }
         if !exists {

@@ -1,7 +1,7 @@
 //! Describes and deletes the contents of a key space, so that a restore or an import can replace them.
 
 use super::BackupService;
-use crate::auth::{Caller, ReadConsistency, Requirement};
+use crate::auth::{Caller, Grant, Keys, ReadConsistency, Requirement};
 use crate::router::{PartitionRef, ReadFrom, unexpected_response};
 use crate::service::kv::remaining_ms;
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use mareedb_ipc::wire::stable::command::{Op, OpResult, SCALE_LEVEL};
 use mareedb_ipc::wire::stable::etcd::{PageQuery, Span};
 use mareedb_ipc::wire::stable::restore::Replacement;
 use mareedb_planted::planted;
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// Returns the time at which half of the time until `deadline` is over.
@@ -79,9 +80,30 @@ impl BackupService {
         Some(count)
     }
 
-    pub(super) async fn require(&self, caller: &Caller, privilege: Power, deadline: Instant) -> Result<(), ApiError> {
+    pub(super) async fn require(
+        &self,
+        caller: &Caller,
+        privilege: Power,
+        deadline: Instant,
+    ) -> Result<Arc<Grant>, ApiError> {
         let need = Requirement::Privilege(privilege);
-        self.router.allow(caller, "restore", need, ReadConsistency::Linearizable, deadline).await.map(drop)
+        self.router.allow(caller, "restore", need, ReadConsistency::Linearizable, deadline).await
+    }
+
+    /// Checks that the caller could also delete the keys of a key space directly, or could grant itself that permission.
+    ///
+    /// RESTORE-4: the user of a nightly backup job must not be able to delete all data.
+    pub(super) async fn authorize_deletion(
+        &self,
+        caller: &Caller,
+        target: Target,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        let grant = self.require(caller, Power::Backup, deadline).await?;
+        planted!(ReplacementUnauthorized => return Ok(()));
+        let may_write =
+            if target == Target::Native { grant.can_write(Keys::ALL) } else { grant.can_write_etcd(Keys::ALL) };
+        if may_write { Ok(()) } else { self.require(caller, Power::Admin, deadline).await.map(drop) }
     }
 
     /// Starts a restore, and deletes what the key space contains. If the caller has asked for the deletion, returns
@@ -93,17 +115,12 @@ impl BackupService {
         replacement: Replacement,
         deadline: Instant,
     ) -> Result<bool, ApiError> {
-        self.require(caller, Power::Backup, deadline).await?;
-        // RESTORE-4: the user of a nightly backup job must not be able to delete all data.
-        let needs_admin = replacement.deletes_data;
-        planted!(ReplacementWithoutAdmin => let needs_admin = false);
-        if needs_admin {
-            self.require(caller, Power::Admin, deadline).await?;
-            caller.record_action(if target == Target::Native {
-                "replace the native keys"
-            } else {
-                "replace the etcd keys"
-            });
+        if replacement.deletes_data {
+            self.authorize_deletion(caller, target, deadline).await?;
+            let space = if target == Target::Native { "native" } else { "etcd" };
+            caller.record_action(format_args!("replace the {space} keys"));
+        } else {
+            self.require(caller, Power::Backup, deadline).await?;
         }
         let (group, pause_at) = (self.replaceable(target, deadline).await?, halfway(deadline));
         loop {

@@ -224,7 +224,7 @@ fn state_from_a_newer_version_is_not_reported_as_damage() {
     state.chain = Some(Chain::begin(0, Revision(0)));
     assert!(matches!(decoded(&state), Err(StoreError::Newer(_))));
     let mut bytes = state.encode();
-    bytes[0] = 12;
+    bytes[0] = 13;
     assert!(matches!(StateRecord::decode(&bytes), Err(StoreError::Newer(_))));
     bytes[0] = 3;
     assert!(matches!(StateRecord::decode(&bytes), Err(StoreError::Damaged(_))));

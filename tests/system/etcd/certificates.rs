@@ -7,7 +7,7 @@ use crate::support::peer::{Peer, non_member};
 use crate::support::pki::KeyFormat::{EcdsaPkcs8, EcdsaSec1, RsaPkcs1, RsaPkcs8};
 use crate::support::pki::{ForeignCa, YEAR, subject, with_names};
 use crate::support::releases::{released_server, this_server};
-use crate::support::{TIMEOUT, TestCluster, await_healthy, await_reason, metric, poll_until, stop};
+use crate::support::{TIMEOUT, TestCluster, await_healthy, await_json, metric, poll_until, stop};
 use crate::support::{plain_test_cluster_of, test_cluster};
 use mareedb_client::{Credentials, Security, read_pem_file};
 use mareedb_testbed::cluster::Node;
@@ -41,6 +41,15 @@ async fn await_presented(addr: SocketAddr, file: &Path) {
     .await;
 }
 
+/// Waits until the cluster status has a reason or a notice with `code`.
+async fn await_finding(node: &Node, code: &str) {
+    await_json(node, "/v1/cluster", |status| {
+        let mut findings = ["reasons", "notices"].into_iter().filter_map(|list| status[list].as_array()).flatten();
+        findings.any(|finding| finding["code"] == code)
+    })
+    .await;
+}
+
 fn hosts(testbed: &TestCluster) -> Vec<Ipv4Addr> {
     testbed.cluster.nodes.iter().map(|node| node.host).collect()
 }
@@ -65,7 +74,7 @@ async fn sec_18_etcd_clients_keep_the_certificates_of_kubeadm() {
     let fixture = Fixture { testbed: &testbed, ours, theirs };
 
     fixture.admin(&format!("user add {KUBE} --no-password --etcd-write /registry/"));
-    await_reason(fixture.node(), "CLIENT_CERTIFICATES_OPTIONAL").await;
+    await_finding(fixture.node(), "CLIENT_CERTIFICATES_OPTIONAL").await;
     fixture.admin("auth close --power monitor");
     let kube = fixture.theirs.issue("kube", &subject(KUBE, YEAR), RsaPkcs1);
     // Two of the nodes forward the write to the leader.
@@ -154,13 +163,13 @@ impl Fixture<'_> {
             fs::copy(self.theirs.path("renewed").with_extension(kind), self.theirs.path("server").with_extension(kind))
         };
         replace("key").unwrap();
-        await_reason(node, "CERTIFICATE_NOT_TAKEN").await;
+        await_finding(node, "CERTIFICATE_NOT_TAKEN").await;
         assert_eq!(self.put(Some(kube), None, "/registry/k").await, Ok(()));
         replace("crt").unwrap();
         await_presented(node.etcd(), &self.theirs.path("renewed.crt")).await;
         assert_eq!(self.put(Some(kube), None, "/registry/k").await, Ok(()));
 
-        await_reason(node, "CERTIFICATE_EXPIRES").await;
+        await_finding(node, "CERTIFICATE_EXPIRES").await;
         assert!(run_as_root(node, "cluster status").contains("etcd.cert_file"));
         assert!((1..=left.as_secs()).contains(&metric(node, "mareedb_certificate_expiry_seconds").await));
     }

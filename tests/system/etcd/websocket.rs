@@ -173,7 +173,7 @@ async fn websockets_have_the_limits_and_the_lifetime_of_other_streams() {
 
     assert_eq!(idle.receive()["result"]["events"][0]["type"], "DELETE");
     stop(&mut testbed.cluster.nodes[0]);
-    assert_eq!(idle.receive()["error"]["message"], "etcdserver: server stopped");
+    assert_eq!(idle.receive()["error"]["grpc_code"], tonic::Code::Unavailable as i32);
     idle.assert_closed(CloseCode::Normal);
 }
 

@@ -43,8 +43,8 @@ pub(super) const ETCD_BOUND_BYTES_MAX: usize = bounds::ETCD_KEY_BYTES_MAX + 1;
 /// Maximum length of a tree key. Escaping can double a user key.
 pub(super) const TREE_KEY_BYTES_MAX: usize = 2 * bounds::ETCD_KEY_BYTES_MAX + EXTRA_BYTES;
 
-/// Returns whether a tree key is longer than that of any native key. Whatever collects a number of keys must stop at
-/// such a key, because it may have megabytes.
+/// Returns whether a tree key is longer than that of any native key. It may have megabytes, so a limit on the number
+/// of such keys does not bound their memory.
 pub(super) fn is_long_tree_key(key: &[u8]) -> bool {
     key.len() > 2 * BOUND_BYTES_MAX + EXTRA_BYTES
 }

@@ -9,6 +9,7 @@ mod follow;
 mod import;
 mod import_file;
 mod large;
+mod long_keys;
 mod monitoring;
 mod operations;
 mod protocol;

@@ -17,6 +17,8 @@ use std::ops::{Bound, RangeBounds};
 
 /// The number of keys that are fetched at a time.
 const CHUNK_KEYS: usize = if cfg!(test) { 3 } else { 512 };
+/// The size of the keys at which a chunk ends earlier.
+const CHUNK_BYTES: usize = 4 << 20;
 
 /// A range of tree keys, each of which ends with a user key that is to be deleted.
 pub(super) struct BulkDelete {
@@ -77,10 +79,10 @@ impl BulkDelete {
     ) -> Result<(), StoreError> {
         let mut next = Some(self.from.clone());
         while let Some(from) = next.take() {
-            let mut chunk = Vec::new();
+            let (mut chunk, mut bytes) = (Vec::new(), 0);
             batch.scan_stored(from, self.to.clone(), |key, stored| {
-                next =
-                    (chunk.len() + 1 == CHUNK_KEYS || keys::is_long_tree_key(&key)).then(|| [&key[..], &[0]].concat());
+                bytes += key.len();
+                next = (chunk.len() + 1 == CHUNK_KEYS || bytes >= CHUNK_BYTES).then(|| [&key[..], &[0]].concat());
                 chunk.push((key, stored));
                 Ok(next.is_none())
             })?;

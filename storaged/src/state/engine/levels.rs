@@ -1,6 +1,7 @@
 //! The arrangement of a tree's tables. Of two tables that contain a key, the one in the earlier run has the newer entry.
 
 use super::file_list::FileList;
+use super::long_keys;
 use super::merge::{Direction, Entries};
 use super::table::{Table, TableDir};
 use crate::state::error::StoreError;
@@ -19,13 +20,14 @@ pub(super) struct Run(pub(super) Vec<Table>);
 impl Run {
     /// Returns the tables that overlap a range.
     pub(super) fn within(&self, from: &Bound<Slice>, to: &Bound<Slice>) -> &[Table] {
-        let rest = &self.0[self.0.partition_point(|table| !Direction::Backward.reaches(table.last_key(), from))..];
+        let from = long_keys::prefix_bound(from);
+        let rest = &self.0[self.0.partition_point(|table| !Direction::Backward.reaches(table.last_key(), &from))..];
         &rest[..rest.partition_point(|table| Direction::Forward.reaches(table.first_key(), to))]
     }
 
     /// Returns the tables that overlap the range from `first` to `last`, inclusive.
     pub(super) fn between(&self, first: &[u8], last: &[u8]) -> &[Table] {
-        let rest = &self.0[self.0.partition_point(|table| **table.last_key() < *first)..];
+        let rest = &self.0[self.0.partition_point(|table| **table.last_key() < *long_keys::prefix(first))..];
         &rest[..rest.partition_point(|table| **table.first_key() <= *last)]
     }
 

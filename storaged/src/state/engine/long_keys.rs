@@ -5,11 +5,15 @@
 //!
 //! Invariant SM-15: a table's stored keys have the same order as its whole keys. This holds because a table is written
 //! once, in key order.
+//!
+//! The range of a table consists of whole prefixes, so that no long key stays in memory. All keys of a run that have
+//! one prefix are therefore in one table.
 
 use crate::state::error::StoreError;
 use crate::state::keys;
 use lsm_tree::{InternalValue, Slice, ValueType};
 use mareedb_planted::planted;
+use std::ops::Bound;
 
 /// The length up to which a key is stored as it is.
 const PREFIX_BYTES: usize = 65_000;
@@ -22,6 +26,19 @@ const _: () =
 
 pub(super) fn is_long(key: &[u8]) -> bool {
     key.len() > PREFIX_BYTES
+}
+
+/// Returns the part of a key that decides which table of a run has it.
+pub(super) fn prefix(key: &[u8]) -> &[u8] {
+    &key[..key.len().min(PREFIX_BYTES)]
+}
+
+/// Widens a lower bound on keys to one on their prefixes.
+pub(super) fn prefix_bound(from: &Bound<Slice>) -> Bound<Slice> {
+    match from {
+        Bound::Included(key) | Bound::Excluded(key) if key.len() >= PREFIX_BYTES => Bound::Included(prefix(key).into()),
+        _ => from.clone(),
+    }
 }
 
 /// Creates a value, or a tombstone for `None`. lsm-tree's constructors would reject a long key.
@@ -54,24 +71,32 @@ pub(super) fn search(mut is_before: impl FnMut(u32) -> Result<bool, StoreError>)
 /// Converts the entries of one table to their stored form.
 #[derive(Default)]
 pub(super) struct Encoder {
-    /// The last long key and its ordinal.
+    /// The last prefix of full length, and the number of long keys that have it.
     last: Option<(Slice, u32)>,
     has_marker: bool,
 }
 
 impl Encoder {
+    /// Returns whether the table has a key with the same prefix, so that it must also get this one.
+    pub(super) fn has_prefix_of(&self, key: &[u8]) -> bool {
+        self.last.as_ref().is_some_and(|(prefix, _)| key.starts_with(prefix))
+    }
+
     /// Returns the stored form of the next entry, and a marker that must follow it.
     ///
     /// A tombstone of lsm-tree has no value, so that of a long key is stored as a value. The marker is a real tombstone,
     /// without which the table's metadata might report none, and the table might be dropped whole.
     pub(super) fn encode(&mut self, whole: InternalValue) -> (InternalValue, Option<InternalValue>) {
         let (key, seqno, is_tombstone) = (&whole.key.user_key, whole.key.seqno, whole.key.is_tombstone());
-        let Some((prefix, rest)) = key.split_at_checked(PREFIX_BYTES).filter(|_| is_long(key)) else {
+        let Some((prefix, rest)) = key.split_at_checked(PREFIX_BYTES) else { return (whole, None) };
+        self.last.take_if(|(last, _)| **last != *prefix);
+        let (_, count) = self.last.get_or_insert_with(|| (prefix.into(), 0));
+        if rest.is_empty() {
             return (whole, None);
-        };
-        let ordinal = self.last.as_ref().filter(|(last, _)| last.starts_with(prefix)).map_or(0, |(_, last)| last + 1);
+        }
+        let ordinal = *count;
+        *count += 1;
         planted!(LongKeysUnordered => let ordinal = 2 * ordinal);
-        self.last = Some((key.clone(), ordinal));
         let rest_bytes = u32::try_from(rest.len()).expect("a key has at most a few MiB").to_le_bytes();
         let (stored, kind) = (stored_key(key, ordinal), [u8::from(is_tombstone)]);
         let value = [&kind[..], &rest_bytes[..], rest, &whole.value[..]].concat();
@@ -176,6 +201,25 @@ mod tests {
         engine.set_horizon(CompactionHorizon { seqno: u64::MAX, ..CompactionHorizon::default() });
         while engine.compact().unwrap() {}
         assert_eq!(engine.snapshot().get(&key(1, b"a")).unwrap(), None);
+    }
+
+    /// In unit tests, each of these keys would fill a table.
+    #[test]
+    fn compactions_end_and_keep_each_prefix_in_one_table() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Engine::open(dir.path(), Arc::new(lsm_tree::Cache::with_capacity_bytes(1 << 20))).unwrap();
+        let keys_of = |round: u8| {
+            (1..12).flat_map(move |it| [key(it, &[round]), key(it, b""), key(it, b"")[..usize::from(it)].to_vec()])
+        };
+        for round in 0..6 {
+            write_table(&engine, keys_of(round).map(|key| (key, Some("v".into()))).collect());
+            assert!((0..100).any(|_| !engine.compact().unwrap()), "compactions should come to an end");
+        }
+        let (snapshot, levels) = (engine.snapshot(), engine.levels());
+        assert!(levels.compacted.iter().any(|run| run.0.len() >= 11));
+        assert!(levels.tables().all(|table| !is_long(table.first_key()) && !is_long(table.last_key())));
+        assert!((0..6).flat_map(keys_of).all(|key| snapshot.get(&key).unwrap().is_some()));
+        assert_eq!(snapshot.range(Excluded(key(3, b"")), Excluded(key(4, &[2]))).count(), 6 + 1 + 2);
     }
 
     #[test]

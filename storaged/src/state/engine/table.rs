@@ -18,14 +18,13 @@ use std::{fs, io};
 /// Maximum number of open table files per tree.
 const OPEN_MAX: usize = 512;
 
-/// The length from which a key is wide. A table keeps one key of each index partition in memory, and each wide key would
-/// fill a partition of the usual size. Many wide keys therefore get tables of their own, with larger partitions.
-const WIDE_KEY_BYTES: usize = 8 << 10;
-const WIDE_PARTITION_BYTES: u32 = 1 << 20;
-/// The size of the pairs after which a table ends at a key whose width differs from that of its first key.
-const MIXED_BYTES_MAX: u64 = 1 << 20;
-/// A table keeps its first and last key in memory, so it may grow to this multiple of a wide key.
-const WIDE_KEYS_MIN: u64 = 32;
+/// The length from which a key is wide. The index has one key of each block, and a table keeps one key of each index
+/// partition in memory. A wide key would fill both, so it starts a table in which they are larger.
+const WIDE_KEY_BYTES: usize = 32 << 10;
+const WIDE_BLOCK_BYTES: u32 = 1 << 20;
+const WIDE_PARTITION_BYTES: u32 = 256 << 10;
+/// The size of the other pairs after which such a table ends. A table that counts as small would be rewritten forever.
+const NARROW_BYTES_MAX: u64 = 6 << 20;
 
 /// The first keys of all families but the first. A family is a range of keyspaces that are written and dropped in a
 /// similar pattern. The large ones are changes, current versions and old versions.
@@ -57,7 +56,7 @@ pub(super) type Table = Arc<TableFile>;
 /// An open table.
 pub(super) struct TableFile {
     inner: lsm_tree::Table,
-    /// The first and the last key. The metadata has only the stored form of a long key.
+    /// The prefixes of the first and the last key, which are those keys unless they are long.
     ends: [Slice; 2],
     /// The first damage that was found. Locating it reads the whole file.
     damage: OnceLock<String>,
@@ -100,16 +99,14 @@ impl TableFile {
         corruption::table_error(error, &self.path, self.checksum().into_u128(), &self.damage)
     }
 
-    fn invalid_key(&self) -> StoreError {
-        corruption::damaged(&self.path, "a long key is invalid")
-    }
-
     /// Converts a stored entry. Returns `None` if readers must skip it.
     fn decode(&self, stored: lsm_tree::Result<InternalValue>) -> Option<Result<InternalValue, StoreError>> {
         match stored {
             Ok(stored) if !is_long(&stored.key.user_key) => Some(Ok(stored)),
             Ok(stored) if is_marker(&stored) => None,
-            Ok(stored) => Some(long_keys::decode(stored).ok_or_else(|| self.invalid_key())),
+            Ok(stored) => {
+                Some(long_keys::decode(stored).ok_or_else(|| corruption::damaged(&self.path, "a long key is invalid")))
+            }
             Err(error) => Some(Err(self.error(error))),
         }
     }
@@ -185,28 +182,28 @@ pub(super) struct Layout<'a> {
     pub(super) is_pinned: &'a dyn Fn(&Slice, Option<&Slice>) -> bool,
 }
 
-/// Decides when a table is full.
+/// Decides where a table ends.
 struct Filling {
     /// Whether the first key is wide.
     is_wide: bool,
     bytes: u64,
     bytes_max: u64,
-    /// The size of the pairs that differ from the first one in the width of their key.
-    mixed_bytes: u64,
+    /// The size of the pairs whose keys are not wide.
+    narrow_bytes: u64,
 }
 
 impl Filling {
     fn new(first: &[u8], layout: &Layout<'_>) -> Filling {
-        Filling { is_wide: first.len() >= WIDE_KEY_BYTES, bytes: 0, bytes_max: layout.table_bytes, mixed_bytes: 0 }
+        Filling { is_wide: first.len() >= WIDE_KEY_BYTES, bytes: 0, bytes_max: layout.table_bytes, narrow_bytes: 0 }
     }
 
-    /// Counts the next entry, or returns `false` if it belongs in the next table.
+    /// Counts the next entry, and returns whether the table has room for it.
     fn add(&mut self, InternalValue { key, value }: &InternalValue) -> bool {
         let (bytes, is_wide) = (pair_bytes(&key.user_key, value), key.user_key.len() >= WIDE_KEY_BYTES);
-        let bytes_max = self.bytes_max.max(if is_wide { WIDE_KEYS_MIN * key.user_key.len() as u64 } else { 0 });
-        let mixed_bytes = if is_wide == self.is_wide { 0 } else { bytes };
-        let fits = self.bytes < bytes_max && (mixed_bytes == 0 || self.mixed_bytes < MIXED_BYTES_MAX);
-        (self.bytes, self.mixed_bytes) = (self.bytes + bytes, self.mixed_bytes + mixed_bytes);
+        let fits =
+            self.bytes < self.bytes_max && if self.is_wide { self.narrow_bytes < NARROW_BYTES_MAX } else { !is_wide };
+        self.bytes += bytes;
+        self.narrow_bytes += if is_wide { 0 } else { bytes };
         fits
     }
 }
@@ -250,15 +247,9 @@ impl TableDir {
         if inner.id() != id {
             return Err(corruption::damaged(&path, "file is a copy of another table"));
         }
-        let ends = [inner.metadata.key_range.min().clone(), inner.metadata.key_range.max().clone()];
-        let mut table = TableFile { inner, ends, damage, is_aged: false.into() };
-        for (at, direction) in [Direction::Forward, Direction::Backward].into_iter().enumerate() {
-            if is_long(&table.ends[at]) {
-                let end = table.seek(Bound::Unbounded, direction).next().unwrap_or_else(|| Err(table.invalid_key()))?;
-                table.ends[at] = end.key.user_key;
-            }
-        }
-        Ok(Arc::new(table))
+        let range = &inner.metadata.key_range;
+        let ends = [range.min(), range.max()].map(|key| Slice::from(long_keys::prefix(key)));
+        Ok(Arc::new(TableFile { inner, ends, damage, is_aged: false.into() }))
     }
 
     /// Removes the tables that a crash has left behind.
@@ -288,11 +279,14 @@ impl TableDir {
                     writer = writer.use_partitioned_index().use_partitioned_filter();
                 }
                 if filling.is_wide {
+                    // Without a restart at each key, shared prefixes could make a full table count as small.
+                    writer = writer.use_data_block_size(WIDE_BLOCK_BYTES).use_data_block_restart_interval(1);
                     writer = writer.use_meta_partition_size(WIDE_PARTITION_BYTES);
                 }
-                while let Some(entry) =
-                    next.take_if(|it| fence.is_none_or(|fence| it.key.user_key < *fence) && filling.add(it))
-                {
+                while let Some(entry) = next.take_if(|it| {
+                    fence.is_none_or(|fence| it.key.user_key < *fence)
+                        && (filling.add(it) || encoder.has_prefix_of(&it.key.user_key))
+                }) {
                     let (stored, marker) = encoder.encode(entry);
                     writer.write(stored).map_err(failed)?;
                     if let Some(marker) = marker {

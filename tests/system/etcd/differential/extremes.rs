@@ -9,6 +9,7 @@ use super::{Round, Side, start_reference, variable};
 use crate::etcd::protocol::{RawGrpc, framed, outcome, post};
 use crate::etcd::{EtcdClient, bytes, etcd_cluster};
 use crate::support::TIMEOUT;
+use flate2::read::GzDecoder;
 use futures::future::join;
 use mareedb_api::etcd as pb;
 use mareedb_testbed::http::Client;
@@ -17,6 +18,7 @@ use pb::lock_client::LockClient;
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request;
 use prost::Message;
+use std::io::Read;
 use std::net::SocketAddr;
 use tonic::Code;
 
@@ -99,6 +101,7 @@ async fn the_longest_keys_get_the_same_responses_as_from_etcd() {
 }
 
 #[tokio::test]
+#[ignore = "runs in ./test --long"]
 async fn random_calls_with_long_keys_get_the_same_responses_as_from_etcd() {
     let (Some(etcd), testbed) = join(start_reference(), etcd_cluster(1, "")).await else { return };
     let mut round = Round {
@@ -125,7 +128,13 @@ async fn raw_txn(addr: SocketAddr, txn: &[u8]) -> (Code, String, Vec<u8>) {
     let (response, mut request) = RawGrpc::connect(addr).await.start("/etcdserverpb.KV/Txn").await;
     request.send_data(framed(0, txn).into(), true).unwrap();
     let (status, body) = outcome(response.await.unwrap()).await;
-    let rest = body.get(6).map_or(&[][..], |header_bytes| &body[7 + usize::from(*header_bytes)..]);
+    let mut message = body.get(5..).unwrap_or_default().to_vec();
+    // etcd compresses its response, because the request names an encoding.
+    if body.first() == Some(&1) {
+        message.clear();
+        GzDecoder::new(&body[5..]).read_to_end(&mut message).unwrap();
+    }
+    let rest = message.get(1).map_or(&[][..], |header_bytes| &message[2 + usize::from(*header_bytes)..]);
     (status.code(), status.message().into(), rest.to_vec())
 }
 

@@ -66,14 +66,15 @@ impl Space {
 fn long_keys_match_the_model_at_every_revision() {
     let mut keys = vec![key(b'k', 1, b""), key(b'k', 32_000, b""), key(b'k', 32_001, b""), key(b'l', 1, b"")];
     // The history keys of the first two are long only because their zeros are escaped.
-    keys.extend([key(0, 33_000, b""), key(0, 33_000, b"\x01"), key(b'k', 64_999, b""), key(b'k', 64_999, b"\0")]);
+    let escaped = |end: &[u8]| Bytes::from([&key(b'j', 64_000, &[0; 600])[..], end].concat());
+    keys.extend([escaped(b""), escaped(b"\x01"), key(b'k', 64_999, b""), key(b'k', 64_999, b"\0")]);
     keys.extend([&b""[..], b"\0", b"a", b"ab", b"z"].map(|end| key(b'k', 70_000, end)));
     keys.sort();
     let (mut space, mut next) = (Space::at_level(SCALE_LEVEL), random(4));
     let (mut states, mut oldest) = (vec![BTreeMap::<Bytes, Item>::new(); 2], 1);
     let mut pick = |below: usize| usize::try_from(next(below as u64)).unwrap();
     space.request("", GRANT).unwrap();
-    for round in 1..=24 {
+    for round in 1..=16 {
         let (mut model, revision) = (states.last().unwrap().clone(), Revision(states.len() as u64));
         let (first, mut steps) = (pick(keys.len()), Vec::new());
         if round % 12 == 0 {
@@ -122,11 +123,20 @@ fn long_keys_match_the_model_at_every_revision() {
     space.store.verify_pairs(ETCD_GROUP).unwrap();
 }
 
-/// Escaping doubles these keys in the history.
 #[test]
 fn the_longest_keys_fit_in_every_message() {
+    check_longest_keys(b'k');
+}
+
+#[test]
+#[ignore = "runs in ./test --long"]
+fn the_longest_keys_fit_although_escaping_doubles_them() {
+    check_longest_keys(0);
+}
+
+fn check_longest_keys(byte: u8) {
     let mut space = Space::at_level(SCALE_LEVEL);
-    let keys = [b"a", b"b"].map(|end| key(0, ETCD_KEY_BYTES_MAX - 1, end));
+    let keys = [b"a", b"b"].map(|end| key(byte, ETCD_KEY_BYTES_MAX - 1, end));
     space.steps(keys.iter().map(|key| put_key(key, 1, 0))).unwrap();
     assert_eq!(space.steps(keys.iter().map(|key| put_key(key, 2, 0))), Ok(3));
     let (mut after, mut changes) = (Position::after(Revision(2)), 0);

@@ -94,12 +94,14 @@ mod tests {
     use mareedb_ipc::wire::gateway::FromConsensus;
     use mareedb_ipc::wire::stable::forwarded::ReadError;
     use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, ReplicaStatus};
+    use mareedb_ipc::wire::{NodeId, ReplicaId};
 
     /// Returns the agreement of partition 1, whose replica has this status, with the leaderless partition 2 at
     /// revision 5. `applied` says whether its replica has applied the index of a later closed revision, if there is one.
     /// Also returns that revision.
     async fn agreement_with(first: ReplicaStatus, applied: Option<bool>) -> (Agreement, Revision) {
         let (mut node, mut view) = (TestNode::new(Config::default()), split_view());
+        view.groups.iter_mut().for_each(|group| group.replicas = vec![(ReplicaId(1), NodeId(1), true)]);
         node.consensus_sends(&FromConsensus::View(Box::new(view.clone())));
         let (router, all) = (node.router.clone(), [Default::default()]);
         let mut closed = Revision(0);

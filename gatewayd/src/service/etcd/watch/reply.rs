@@ -33,7 +33,7 @@ pub(crate) struct SharedEvents {
 }
 
 impl SharedEvents {
-    /// Returns an upper bound on the size of the events in protobuf encoding, unless their numbers are enormous.
+    /// Returns a generous estimate of the size of the events in protobuf encoding.
     pub(crate) fn bytes(&self) -> usize {
         self.changes.iter().map(|change| change.bytes()).sum()
     }
@@ -93,17 +93,20 @@ impl WatchReply {
         }
         response
     }
+}
 
-    /// Returns a response with these changes, as if a watch had received them.
-    #[cfg(test)]
-    pub(crate) fn of(
-        services: &crate::service::Services,
-        changes: &[Arc<SharedChange>],
-        previous_after: Revision,
-    ) -> WatchReply {
-        let head = pb::WatchResponse { header: Some(Default::default()), watch_id: 7, ..Default::default() };
-        let shared =
-            SharedEvents { feeds: services.etcd.watches.feeds.clone(), changes: changes.into(), previous_after };
-        WatchReply { head, shared: Some(shared), capacity: None }
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::service::Services;
+
+    impl WatchReply {
+        /// Returns a response with these changes, as if a watch had received them.
+        pub(crate) fn of(services: &Services, changes: &[Arc<SharedChange>], previous_after: Revision) -> WatchReply {
+            let head = pb::WatchResponse { header: Some(Default::default()), watch_id: 7, ..Default::default() };
+            let feeds = services.etcd.watches.feeds.clone();
+            let shared = SharedEvents { feeds, changes: changes.into(), previous_after };
+            WatchReply { head, shared: Some(shared), capacity: None }
+        }
     }
 }

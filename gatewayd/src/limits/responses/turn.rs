@@ -87,6 +87,10 @@ impl<'a> Turn<'a> {
     pub(crate) async fn wait(&mut self, bytes: usize) -> Result<(), ApiError> {
         self.release();
         let bytes = bytes.max(self.missed_bytes.take().unwrap_or(0));
+        self.capacity = ResponseKind::Read.reserve_for_client(self.budget, bytes);
+        if self.capacity.is_some() {
+            return Ok(());
+        }
         let left = self.deadline.saturating_duration_since(Instant::now());
         let until = self.deadline - left / EXECUTION_DIVISOR;
         if let Ok(_place) = self.places.try_acquire() {

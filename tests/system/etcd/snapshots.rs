@@ -5,7 +5,7 @@ use super::{EtcdClient, bytes, etcd_cluster, pb, serving_etcd};
 use crate::security::audit::await_line;
 use crate::security::{add_user, run_as_root, token};
 use crate::support::real_etcd::{RealEtcd, run_tool};
-use crate::support::{TIMEOUT, poll_until, test_cluster};
+use crate::support::{TIMEOUT, metric, poll_until, test_cluster};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
@@ -179,6 +179,7 @@ async fn etcd_restores_a_snapshot_of_an_empty_and_of_a_used_key_space() {
     let (revision, keys) = contents(&etcd).await;
     assert_continues(&go_back(node, &file, revision).await, revision, keys).await;
     assert!(download_json(node).await == std::fs::read(&file).unwrap(), "JSON yields another file");
+    assert_eq!(metric(node, r#"mareedb_requests_total{operation="etcd_snapshot",code="OK"}"#).await, 3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

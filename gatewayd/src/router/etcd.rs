@@ -80,7 +80,8 @@ impl Router {
 
     /// Reads a page from this node's replica, however slow it is. Only a node without a replica asks the leader.
     pub(crate) async fn scan_own_etcd(&self, query: &ScanQuery, deadline: Instant) -> Result<ScanPage, ApiError> {
-        let kind = match self.view().is_some_and(|view| view.level >= SCALE_LEVEL) {
+        // There is no current view while consensusd restarts, and the older query cannot read a held revision.
+        let kind = match self.calls().last_complete_view().is_some_and(|view| view.level >= SCALE_LEVEL) {
             true => LocalQueryKind::EtcdScan(query.clone()),
             false => LocalQueryKind::EtcdPage(to_level_4(query)),
         };

@@ -2,7 +2,7 @@
 //! shed under overload, and they end with `Unavailable` when the node stops, so that clients resume on another node.
 
 use super::calls::{Messages, StreamHandler, UnaryHandler};
-use super::decoder::{DecodeError, Decoder};
+use super::decoder::Decoder;
 use super::format::{Reply, http_status};
 use super::measurement::{Measurement, measure};
 use super::{Exchange, Format, Response};
@@ -169,7 +169,8 @@ impl Requests {
         } else {
             self.body.frame().await
         };
-        frame.transpose().map_err(|error| DecodeError::Malformed(error.to_string()).into())
+        // The body fails when the client resets the stream or disconnects, which alerts must not count as an error.
+        frame.transpose().map_err(|error| EtcdError::Other(Code::Cancelled, error.to_string()))
     }
 
     /// Returns the next buffered message, and charges for it if decompression has made it larger than the buffer.

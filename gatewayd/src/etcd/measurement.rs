@@ -1,6 +1,7 @@
 //! Records a call in the native request metrics and in etcd's. Both share the same two readings of the clock.
 
 use super::calls::{Call, Handler};
+use super::json::grpc_type;
 use crate::router::Router;
 use crate::service::etcd::EtcdError;
 use futures::FutureExt;
@@ -34,8 +35,8 @@ impl<R: Deref<Target = Router>> Drop for Measurement<R> {
     fn drop(&mut self) {
         let (metrics, took) = (&self.router.metrics, self.started.elapsed());
         metrics.etcd_calls.count_end(self.call.index(), self.code, took);
-        // The native metrics count the requests within a stream instead.
-        if !matches!(self.call.handler, Handler::Stream(_)) {
+        // The native metrics count each watch and renewal instead of its stream.
+        if !matches!(self.call.handler, Handler::Stream(_)) || grpc_type(self.call.method) != "bidi_stream" {
             metrics.count_request(self.call.operation.label(), self.native_code, took);
         }
     }

@@ -84,6 +84,7 @@ mod tests {
                     Type::Message => SCHEMA.messages.contains_key(field.type_name()),
                     Type::Enum => may_be_number && SCHEMA.enums.contains_key(field.type_name()),
                     Type::Int64 | Type::Uint64 | Type::Bool => may_be_number,
+                    Type::Uint32 => may_be_number && name.ends_with("Response"),
                     other => matches!(other, Type::Bytes | Type::String),
                 };
                 assert!(is_converted, "{name}.{}", field.name());

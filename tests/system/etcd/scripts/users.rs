@@ -105,7 +105,7 @@ async fn changes_are_audited(node: &Node, file: &Path) {
             ("outcome", outcome),
         ]
     };
-    await_line(file, &act("Auth/UserAdd", "", "PRECONDITION_FAILED")).await;
+    await_line(file, &[("event", "act"), ("call", "Auth/UserAdd"), ("outcome", "PRECONDITION_FAILED")]).await;
     await_line(file, &act("Auth/RoleGrantPermission", "grant etcd-read '/pg/'; revoke etcd-write '/pg/'", "OK")).await;
     await_line(file, &[("event", "refused"), ("user", "pg"), ("call", "admin")]).await;
     let lines = await_line(file, &act("Auth/RoleDelete", "remove the role pg; revoke it from 1 user", "OK")).await;

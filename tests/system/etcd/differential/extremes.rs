@@ -145,7 +145,7 @@ async fn json_txn(addr: SocketAddr, depth: usize) -> (u16, String) {
     let response =
         Client::new(addr).request(http::Method::POST, "/v3/kv/txn", &[], bytes(&body), TIMEOUT).await.unwrap();
     let text = String::from_utf8_lossy(&response.body);
-    (response.status.as_u16(), text.split_once('}').unwrap().1.trim().to_owned())
+    (response.status.as_u16(), text.split_once('}').unwrap().1.split_whitespace().collect())
 }
 
 #[tokio::test]

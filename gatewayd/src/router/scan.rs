@@ -64,8 +64,8 @@ impl Router {
     }
 
     /// Reads a range in a split cluster. All partitions are read at one revision, so this page and the following ones
-    /// form a consistent snapshot. A new snapshot requires leaders. Without them, a read that may be stale uses an earlier
-    /// snapshot. If there is none, a stale read returns the latest state of each replica.
+    /// form a consistent snapshot. A new snapshot requires leaders. Without them, a read that may be stale uses an
+    /// earlier snapshot. If there is none, a stale read returns the latest state of each replica.
     async fn scan(
         &self,
         query: &Authorized<Query>,

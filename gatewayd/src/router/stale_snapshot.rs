@@ -1,8 +1,8 @@
 //! Finds the newest revision at which a stale range can be read while a group has lost its majority.
 //!
-//! A replica has all of its partition's writes up to its own revision, and up to any revision that was closed at an index
-//! that it has applied (PART-10). The partitions that still have a leader can close a later one. At the lowest of these
-//! revisions, no write appears without an earlier one (PART-6).
+//! A replica has all of its partition's writes up to its own revision, and up to any revision that was closed at an
+//! index that it has applied (PART-10). The partitions that still have a leader can close a later one. At the lowest of
+//! these revisions, no write appears without an earlier one (PART-6).
 
 use super::{PartitionRef, Router};
 use crate::auth::ReadConsistency;
@@ -97,8 +97,8 @@ mod tests {
     use mareedb_ipc::wire::{NodeId, ReplicaId};
 
     /// Returns the agreement of partition 1, whose replica has this status, with the leaderless partition 2 at
-    /// revision 5. `applied` says whether its replica has applied the index of a later closed revision, if there is one.
-    /// Also returns that revision.
+    /// revision 5. `applied` says whether its replica has applied the index of a later closed revision, if there is
+    /// one. Also returns that revision.
     async fn agreement_with(first: ReplicaStatus, applied: Option<bool>) -> (Agreement, Revision) {
         let (mut node, mut view) = (TestNode::new(Config::default()), split_view());
         view.groups.iter_mut().for_each(|group| group.replicas = vec![(ReplicaId(1), NodeId(1), true)]);

@@ -98,8 +98,8 @@ impl ResponseCapacity {
         ResponseCapacity { kind, budget: budget.clone(), connection, bytes, backlog: None }
     }
 
-    /// Returns the capacity for a message of a long-lived stream. Only a message without events, or of a call other than
-    /// a watch, has none `reserved`.
+    /// Returns the capacity for a message of a long-lived stream. Only a message without events, or of a call other
+    /// than a watch, has none `reserved`.
     pub(super) fn for_watch(
         budget: &Arc<ByteBudget>,
         connection: &Arc<Connection>,

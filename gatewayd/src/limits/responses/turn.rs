@@ -60,7 +60,8 @@ impl<'a> Turn<'a> {
         self.capacity.is_some()
     }
 
-    /// Charges a result that has been read. If this returns `false`, drop the result, [wait](Self::wait) and read again.
+    /// Charges a result that has been read. If this returns `false`, drop the result, [wait](Self::wait) and read
+    /// again.
     pub(crate) fn cover(&mut self, bytes: usize) -> bool {
         self.capacity = match self.capacity.take() {
             Some(mut capacity) => capacity.cover(bytes).then_some(capacity),

@@ -179,7 +179,12 @@ async fn etcd_restores_a_snapshot_of_an_empty_and_of_a_used_key_space() {
     let (revision, keys) = contents(&etcd).await;
     assert_continues(&go_back(node, &file, revision).await, revision, keys).await;
     assert!(download_json(node).await == std::fs::read(&file).unwrap(), "JSON yields another file");
-    assert_eq!(metric(node, r#"mareedb_requests_total{operation="etcd_snapshot",code="OK"}"#).await, 3);
+    // A stream is counted when it is dropped, which may be after its client has seen the end.
+    poll_until(async || match metric(node, r#"mareedb_requests_total{operation="etcd_snapshot",code="OK"}"#).await {
+        3 => Ok(()),
+        count => Err(format!("{count} snapshots were counted")),
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

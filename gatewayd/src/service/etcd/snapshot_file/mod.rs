@@ -63,8 +63,7 @@ impl EtcdService {
     ) -> BoxStream<'static, Result<pb::SnapshotResponse, EtcdError>> {
         let ((sender, mut receiver), recipient) = (mpsc::channel(MESSAGES_AHEAD), Recipient::current());
         let send = async move {
-            let contents =
-                self.router.metrics.measure(OPERATION, self.begin_snapshot(&caller), EtcdError::label).await?;
+            let contents = self.begin_snapshot(&caller).await?;
             caller.accept_expired_login();
             let header = self.header(contents.keys.revision);
             let writer = Writer::new(contents.pages());

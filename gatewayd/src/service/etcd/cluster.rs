@@ -1,6 +1,5 @@
 //! The calls with which etcd clients discover the members and check their health.
 
-use super::members::is_learner;
 use super::{EtcdError, EtcdService};
 use crate::auth::{Caller, ReadConsistency, Requirement, Transport};
 use crate::router::{PartitionRef, restoring};
@@ -66,7 +65,7 @@ impl EtcdService {
             raft_index: replica.and_then(|replica| replica.committed).map_or(0, |position| position.index),
             raft_applied_index: replica.and_then(|replica| replica.applied).map_or(0, |position| position.index),
             errors: no_leader.into_iter().chain(alarms).chain(view.quarantine.clone()).collect(),
-            is_learner: view.me.id.and_then(|me| view.member(me)).is_some_and(is_learner),
+            is_learner: view.me.id.and_then(|me| view.member(me)).is_some_and(|me| me.joining),
         })
     }
 
@@ -107,7 +106,8 @@ impl EtcdService {
         let public = pb::Member {
             id: self.member_id(member.id),
             client_ur_ls: url.into_iter().collect(),
-            is_learner: is_learner(member),
+            // Clients drop learners from their endpoints, but a permanent learner serves all calls.
+            is_learner: member.joining,
             ..Default::default()
         };
         if !with_details {

@@ -17,8 +17,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;
 
-/// Returns whether etcd clients see a member as a learner. They avoid learners, so a member that merely has no vote at
-/// the moment is not one.
+/// Returns whether a member is a learner for the calls that change members. One that merely has no vote at the moment is
+/// not. MemberList and Status show only a joining member as a learner, as they did in release 0.3.0.
 pub(crate) fn is_learner(member: &MemberView) -> bool {
     member.joining || member.reads_only
 }
@@ -49,7 +49,9 @@ impl EtcdService {
 
     fn members(&self, caller: &Caller, view: &ClusterView) -> Vec<pb::Member> {
         let uses_tls = caller.client.transport != Transport::Plain;
-        view.members.iter().map(|member| self.member(member, uses_tls, true)).collect()
+        let describe =
+            |it: &MemberView| pb::Member { is_learner: is_learner(it), ..self.member(it, uses_tls, true) };
+        view.members.iter().map(describe).collect()
     }
 
     /// Waits for a view that satisfies `is_ready`. `unfinished` is the message of the error if none arrives in time.

@@ -90,6 +90,15 @@ async fn a_learner_joins_and_is_promoted(first: &Node, new: &Node) {
     let added: Value = serde_json::from_str(&added).unwrap();
     assert_eq!((&added["member"]["name"], &added["member"]["isLearner"]), (&json!("node4"), &json!(true)));
     let id = json_u64(&added["member"]["ID"]).unwrap();
+    // Clients drop learners from their endpoints, and release 0.3.0 lets them use a member that never votes.
+    poll_until(async || {
+        let (list, status) = (call(first, "cluster/member/list", json!({})).await, status_of(new).await);
+        let is_usable = |member: &Value| member["name"] == "node4" && member["isLearner"].is_null();
+        let is_listed = list["members"].as_array().is_some_and(|members| members.iter().any(is_usable));
+        let has_joined = status["header"].is_object() && status["isLearner"].is_null();
+        if is_listed && has_joined { Ok(()) } else { Err(format!("{list} {status}")) }
+    })
+    .await;
     let promoted = poll_until(async || {
         let response = call(first, "cluster/member/promote", json!({"ID": id})).await;
         let Some(error) = response["error"].as_str() else { return Ok(response) };

@@ -235,7 +235,9 @@ impl Drop for Entry<'_> {
                 (line.outcome, line.revision) = (outcome.into(), None);
             }
             if event == Event::Act {
-                line.what = self.context.as_ref().and_then(|context| context.action.get().cloned()).unwrap_or_default();
+                if let Some(action) = self.context.as_ref().and_then(|context| context.action.get()) {
+                    line.what.clone_from(action);
+                }
                 self.audit.write_aggregated(line);
             } else {
                 self.audit.write(&line, None);

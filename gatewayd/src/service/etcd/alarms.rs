@@ -1,6 +1,7 @@
 //! The NOSPACE alarm. Unlike etcd's, it is not stored and blocks nothing: it shows that puts are being rejected for
 //! lack of quota or disk space, and ends when they fit again.
 
+use super::auth::finish_act;
 use super::{EtcdError, EtcdService};
 use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::router::{RETRY_DELAY, WriteKind};
@@ -71,7 +72,8 @@ impl EtcdService {
             return Ok(members);
         }
         let operator = Requirement::Privilege(Power::Operator);
-        self.router.allow(caller, "operator", operator, ReadConsistency::Local, deadline).await?;
+        let grant = self.router.allow(caller, "operator", operator, ReadConsistency::Local, deadline).await?;
+        let entry = self.begin_act(caller, &grant, "/etcdserverpb.Maintenance/Alarm", "disarm NOSPACE".into())?;
         *self.rejected_put.lock() = RejectedPut::default();
         // A script checks the health next, which must reflect the keys that it has just deleted.
         let until = deadline.min(Instant::now() + USAGE_DELAY);
@@ -80,7 +82,7 @@ impl EtcdService {
         }
         let remaining = self.members_without_space();
         members.retain(|member| !remaining.contains(member));
-        Ok(members)
+        finish_act(entry, Ok(members))
     }
 
     /// Lists or disarms the alarms.

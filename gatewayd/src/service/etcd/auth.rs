@@ -1,7 +1,8 @@
 //! The calls of etcd's Auth service that concern logins and the mode of authentication.
 
 use super::{EtcdError, EtcdService};
-use crate::auth::{Caller, Credential, ReadConsistency, Requirement, login};
+use crate::auth::audit::{Entry, Event, Subject};
+use crate::auth::{Caller, Credential, Grant, ReadConsistency, Requirement, login};
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode, etcd as pb};
 use mareedb_ipc::world::wall_ms;
@@ -22,7 +23,27 @@ fn login_error(caller: &Caller, error: ApiError) -> EtcdError {
     }
 }
 
+/// Writes the audit record of [`EtcdService::begin_act`] with the outcome of its call, and returns that outcome.
+pub(super) fn finish_act<T>(entry: Option<Box<Entry<'_>>>, result: Result<T, EtcdError>) -> Result<T, EtcdError> {
+    if let Some(mut entry) = entry {
+        entry.set_action_outcome(result.as_ref().map_or_else(EtcdError::label, |_| "OK"));
+    }
+    result
+}
+
 impl EtcdService {
+    /// Starts the audit record of a call that needs a privilege only for some arguments, which the pipeline cannot see.
+    pub(super) fn begin_act(
+        &self,
+        caller: &Caller,
+        grant: &Grant,
+        method: &str,
+        description: String,
+    ) -> Result<Option<Box<Entry<'_>>>, EtcdError> {
+        let subject = Subject { event: Event::Act, description, operation: None };
+        Ok(self.router.audit.begin(caller, &grant.user, method, vec![subject])?)
+    }
+
     pub(super) async fn auth_header(&self, deadline: Instant) -> Result<Option<pb::ResponseHeader>, ApiError> {
         Ok(self.header(self.router.etcd_revision(deadline).await?))
     }

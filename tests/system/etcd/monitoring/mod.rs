@@ -3,6 +3,7 @@
 mod prometheus;
 
 use super::{EtcdClient, bytes, pb, serving_etcd};
+use crate::security::audit::await_line;
 use crate::security::{add_user, run};
 use crate::support::{TIMEOUT, metric, poll_until, test_cluster};
 use http::Method;
@@ -122,12 +123,16 @@ fn metrics_need_the_monitor_privilege(node: &Node) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn metrics_health_and_alarms_have_etcds_form() {
     for protection in [Protection::Open, Protection::Users] {
-        let testbed = serving_etcd(test_cluster(1, "[etcd]\nquota_bytes = 100000\n").protected_by(protection)).await;
+        let dir = tempfile::tempdir().unwrap();
+        let audit_file = dir.path().join("audit.jsonl");
+        let settings = format!("[audit]\nfile = '{}'\n[etcd]\nquota_bytes = 100000\n", audit_file.display());
+        let testbed = serving_etcd(test_cluster(1, &settings).protected_by(protection)).await;
         let node = &testbed.cluster.nodes[0];
         let client = EtcdClient::new(node.etcd());
         calls_are_counted(node, &client).await;
         the_manual_lists_every_metric(node).await;
         the_alarm_lasts_while_puts_fail(node, &client).await;
+        await_line(&audit_file, &[("event", "act"), ("what", "disarm NOSPACE"), ("outcome", "OK")]).await;
         each_check_has_an_endpoint(node).await;
         metrics_need_the_monitor_privilege(node);
     }

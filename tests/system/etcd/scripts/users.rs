@@ -56,6 +56,8 @@ fn a_role_limits_its_user(anonymous: &Etcdctl, root: &Etcdctl) {
     pg.fails("put /other v", DENIED);
     assert_eq!(pg.ok("user get pg"), "User: pg\nRoles: pg\n");
     assert!(pg.ok("role get pg").ends_with("KV Write:\n\t[/pg/, /pg0) (prefix /pg/)\n"));
+    assert_eq!(root.ok("user get pg"), "User: pg\nRoles: pg\n");
+    root.fails("role get none", "etcdserver: role name not found");
     // SEC-10
     for line in ["user get root", "role get root", "role list", "user grant-role pg root"] {
         pg.fails(line, DENIED);
@@ -107,6 +109,8 @@ async fn changes_are_audited(node: &Node, file: &Path) {
     };
     await_line(file, &[("event", "act"), ("call", "Auth/UserAdd"), ("outcome", "PRECONDITION_FAILED")]).await;
     await_line(file, &act("Auth/RoleGrantPermission", "grant etcd-read '/pg/'; revoke etcd-write '/pg/'", "OK")).await;
+    await_line(file, &act("Auth/UserGet", "show the user pg", "OK")).await;
+    await_line(file, &act("Auth/RoleGet", "show the role none", "PRECONDITION_FAILED")).await;
     await_line(file, &[("event", "refused"), ("user", "pg"), ("call", "admin")]).await;
     let lines = await_line(file, &act("Auth/RoleDelete", "remove the role pg; revoke it from 1 user", "OK")).await;
     // SEC-13

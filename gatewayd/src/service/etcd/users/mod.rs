@@ -6,8 +6,11 @@ mod permission;
 #[cfg(test)]
 mod tests;
 
+use super::auth::finish_act;
 use super::{EtcdError, EtcdService};
+use crate::auth::audit::Entry;
 use crate::auth::{Caller, Policy, ReadConsistency, Requirement, Secrets};
+use crate::text::sanitize;
 use edit::{Edit, role_rights, user_rights};
 use mareedb_api::values::Power;
 use mareedb_api::{etcd as pb, v1};
@@ -49,21 +52,25 @@ impl EtcdService {
     }
 
     /// Checks that the caller is an admin, or a user who `is_own`. As in etcd, users may read what applies to them.
+    /// Returns the pending audit record if the caller has needed the privilege.
     async fn allow_admin_or(
         &self,
         caller: &Caller,
         is_own: impl Fn(&v1::User) -> bool,
+        method: &str,
+        description: String,
         deadline: Instant,
-    ) -> Result<(), EtcdError> {
+    ) -> Result<Option<Box<Entry<'_>>>, EtcdError> {
         let policy = self.router.await_policy(ReadConsistency::Linearizable, deadline).await?;
         self.router.check_transport(&caller.client)?;
         let grant = self.router.grant_of(caller, &policy, true).await;
         let user = grant.as_ref().ok().and_then(|grant| policy.user(&grant.user));
         if user.is_some_and(|(user, _)| is_own(user)) {
-            return Ok(());
+            return Ok(None);
         }
         let allowed = self.router.require(caller, "admin", Requirement::Privilege(Power::Admin), grant);
-        allowed.map(drop).map_err(|error| self.explain_missing_admin(caller, error.into()))
+        let grant = allowed.map_err(|error| self.explain_missing_admin(caller, error.into()))?;
+        self.begin_act(caller, &grant, method, description)
     }
 
     pub(crate) async fn user_get(
@@ -72,8 +79,11 @@ impl EtcdService {
         request: pb::AuthUserGetRequest,
         deadline: Instant,
     ) -> Result<pb::AuthUserGetResponse, EtcdError> {
-        self.allow_admin_or(caller, |user| user.name == request.name, deadline).await?;
-        let roles = user_rights(&self.newest_users(deadline).await?, &request.name)?.roles;
+        let is_own = |user: &v1::User| user.name == request.name;
+        let description = format!("show the user {}", sanitize(&request.name));
+        let entry = self.allow_admin_or(caller, is_own, "/etcdserverpb.Auth/UserGet", description, deadline).await?;
+        let rights = self.newest_users(deadline).await.and_then(|policy| user_rights(&policy, &request.name));
+        let roles = finish_act(entry, rights)?.roles;
         Ok(pb::AuthUserGetResponse { header: self.auth_header(deadline).await?, roles })
     }
 
@@ -158,8 +168,10 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<pb::AuthRoleGetResponse, EtcdError> {
         let has_role = |user: &v1::User| user.rights.as_ref().is_some_and(|it| it.roles.contains(&request.role));
-        self.allow_admin_or(caller, has_role, deadline).await?;
-        let perm = permission::list(&role_rights(&self.newest_users(deadline).await?, &request.role)?);
+        let description = format!("show the role {}", sanitize(&request.role));
+        let entry = self.allow_admin_or(caller, has_role, "/etcdserverpb.Auth/RoleGet", description, deadline).await?;
+        let rights = self.newest_users(deadline).await.and_then(|policy| role_rights(&policy, &request.role));
+        let perm = permission::list(&finish_act(entry, rights)?);
         Ok(pb::AuthRoleGetResponse { header: self.auth_header(deadline).await?, perm })
     }
 

@@ -57,7 +57,8 @@ impl Password {
             return None;
         }
         planted!(PasswordLogged => tracing::warn!(user, text, "login"));
-        let tag = hmac::sign(&KEY, format!("{user}:{text}").as_bytes());
+        // Both parts may contain colons, so the length keeps different pairs apart.
+        let tag = hmac::sign(&KEY, format!("{}:{user}:{text}", user.len()).as_bytes());
         Some(Password {
             user: user.into(),
             tag: tag.as_ref().try_into().ok()?,
@@ -231,5 +232,11 @@ mod tests {
         runtime.spawn_blocking(move || released.recv());
         assert!(passwords.hash("a password".into()).now_or_never().is_none(), "the serving thread has hashed");
         assert_eq!(passwords.hash_permit.available_permits(), 0, "a second hash could start");
+    }
+
+    #[test]
+    fn a_colon_in_a_name_does_not_give_two_logins_the_same_tag() {
+        let tag = |user: &str, text: &str| Password::new(user, text).unwrap().tag;
+        assert_ne!(tag("system", "app:password"), tag("system:app", "password"));
     }
 }

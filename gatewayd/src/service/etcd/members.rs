@@ -49,8 +49,7 @@ impl EtcdService {
 
     fn members(&self, caller: &Caller, view: &ClusterView) -> Vec<pb::Member> {
         let uses_tls = caller.client.transport != Transport::Plain;
-        let describe =
-            |it: &MemberView| pb::Member { is_learner: is_learner(it), ..self.member(it, uses_tls, true) };
+        let describe = |it: &MemberView| pb::Member { is_learner: is_learner(it), ..self.member(it, uses_tls, true) };
         view.members.iter().map(describe).collect()
     }
 
@@ -194,10 +193,12 @@ impl EtcdService {
         let group = view.group(ETCD_GROUP).ok_or(EtcdError::NoLeader)?;
         let target = self.member_with_id(&view, request.target_id).filter(|member| !is_learner(member));
         let target = target.ok_or(EtcdError::BadTransferee)?;
+        // The target may lead only in place of a pinned member, which would take over again when it returns.
+        let is_pinned = group.partition.as_ref().is_some_and(|partition| partition.is_leader_pinned);
         if shares_leader(&view, group) {
             caller.record_action(format_args!("transfer leadership to '{}'", target.name));
             self.cluster.transfer_to(&target.name, deadline).await.map_err(explain)?;
-        } else if group.leader != Some(target.id) {
+        } else if is_pinned || group.leader != Some(target.id) {
             // The coordinator balances the leaders of partitions, and would undo a transfer that is not pinned.
             let (id, leader, timeout_ms) = (ETCD_GROUP.0.into(), target.name.clone(), remaining_ms(deadline));
             let pin = v1::MoveRequest { id, leader, timeout_ms, ..v1::MoveRequest::default() };

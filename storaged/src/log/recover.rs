@@ -82,7 +82,7 @@ pub struct Recovered {
 
 impl LogError {
     /// Converts an error of [`Disk::key`].
-    pub(super) fn from_key_error(error: io::Error) -> LogError {
+    pub(crate) fn from_key_error(error: io::Error) -> LogError {
         match error.kind() {
             io::ErrorKind::InvalidData => LogError::Key(error),
             _ => LogError::Io(error),

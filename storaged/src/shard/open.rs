@@ -7,8 +7,9 @@ use super::segment_files::FULL_DISK_RETRY;
 use super::set::{FIRST_SHARD, ShardSet};
 use super::threads::Disks;
 use crate::consistency;
+use crate::disk_error::is_full;
 use crate::exit::ExitReason;
-use crate::io::StdDisk;
+use crate::io::{Disk, StdDisk};
 use crate::log::recover::LogError;
 use crate::log::{Log, LogOptions, Unsealed};
 use crate::state::{Store, StoreOptions};
@@ -73,6 +74,33 @@ pub(crate) struct DirectoryFiles<'a> {
     pub(crate) is_stopping: &'a (dyn Fn() -> bool + Sync),
 }
 
+impl DirectoryFiles<'_> {
+    /// Creates the directory and the key of a new log, and waits for space if the disk is full. Exiting would not help,
+    /// because the next storaged would receive the same message.
+    pub(super) fn create_directory(&self, source: &LogSource) -> Result<(), ExitReason> {
+        let (mut full, dir) = (FullDisk::default(), source.dir.display());
+        while let Err(error) = StdDisk::open(&source.dir).and_then(|mut disk| disk.key()) {
+            if !is_full(&error) {
+                return Err(source.failure(LogError::from_key_error(error)));
+            }
+            full.report(true, format_args!("{dir}: cannot create a log: {error}"));
+            if !self.wait_for_space(source) {
+                return Err(ExitReason::Stopped);
+            }
+        }
+        full.report(false, format_args!("{dir}"));
+        Ok(())
+    }
+
+    /// Reports a full disk on the status page, and pauses. Returns whether to try again.
+    fn wait_for_space(&self, source: &LogSource) -> bool {
+        self.set.gauges.set_full(source.shard, true);
+        std::thread::sleep(FULL_DISK_RETRY);
+        (self.beat)();
+        !(self.is_stopping)()
+    }
+}
+
 impl LogFiles for DirectoryFiles<'_> {
     fn disk(&self, shard: u16) -> Disks {
         let dir = self.config.log_dir(shard);
@@ -94,13 +122,10 @@ impl LogFiles for DirectoryFiles<'_> {
         let (full, dir) = (RefCell::new(FullDisk::default()), source.dir.display());
         let wait_for_space = |error: &io::Error| {
             full.borrow_mut().report(true, format_args!("{dir}: cannot create a log segment: {error}"));
-            self.set.gauges.set_full(source.shard, true);
-            std::thread::sleep(FULL_DISK_RETRY);
-            (self.beat)();
-            !(self.is_stopping)()
+            self.wait_for_space(source)
         };
         let log = log.seal(&mut *(source.disk)(), self.beat, &wait_for_space).map_err(|error| match error {
-            LogError::Io(error) if crate::disk_error::is_full(&error) && (self.is_stopping)() => ExitReason::Stopped,
+            LogError::Io(error) if is_full(&error) && (self.is_stopping)() => ExitReason::Stopped,
             error => source.failure(error),
         })?;
         full.borrow_mut().report(false, format_args!("{dir}"));
@@ -222,4 +247,28 @@ fn in_parallel<T: Send, R: Send>(
         let results = threads.into_iter().map(|thread| thread.join());
         results.map(|result| result.unwrap_or_else(|it| Err(ExitReason::panicked("opening a log", &*it)))).collect()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::io::injected::FailingSync;
+    use mareedb_ipc::Gauge;
+    use mareedb_ipc::testing::NodeInProcess;
+    use parking_lot::Mutex;
+
+    #[test]
+    fn a_new_log_waits_for_the_space_for_its_directory() {
+        let (node, data_dir) = (NodeInProcess::small("{}"), tempfile::tempdir().unwrap());
+        let (inheritance, mut config) = (node.attach(Role::Storage), Config::default());
+        config.server.data_dir = data_dir.path().to_string_lossy().into_owned();
+        let (set, full_disk) = (ShardSet::new(&inheritance), Mutex::new(Some(FailingSync::with(nix::libc::ENOSPC))));
+        let free_space = || drop(full_disk.lock().take());
+        let files = DirectoryFiles { config: &config, set: &set, beat: &free_space, is_stopping: &|| false };
+        let options = LogOptions { segment_bytes: 1 << 20, cache_bytes_max: 0, writer: 1, acknowledged: 0 };
+        let source = LogSource { shard: 0, dir: config.log_dir(0), disk: files.disk(0), options };
+        files.create_directory(&source).unwrap();
+        assert_eq!(inheritance.status_page().reader().get(Gauge::LogFull), 1);
+        assert!(source.dir.join("key").exists());
+    }
 }

@@ -70,8 +70,8 @@ fn create_in_background(parts: &Parts, doorbell: &Doorbell) -> Result<Log, ExitR
     let started = Instant::now();
     let (done, created) = flume::bounded(1);
     let create = move || {
-        let log = create_log(source, &DirectoryFiles { config, set, beat: &|| (), is_stopping: &|| set.is_stopping() });
-        let _ = done.send(log);
+        let files = DirectoryFiles { config, set, beat: &|| (), is_stopping: &|| set.is_stopping() };
+        let _ = done.send(files.create_directory(source).and_then(|()| create_log(source, &files)));
         set.mailbox(source.shard).doorbell.ring();
     };
     std::thread::scope(|scope| {

@@ -45,6 +45,11 @@ fn is_full(files: u64, size: u64, entries: u64, max: u64) -> bool {
     bytes > max || entries > ENTRIES_FOR_MEMBERS_MAX
 }
 
+/// Returns the size of all logs' files, without the two segments that each further shard keeps even if it has no entries.
+fn files_for_entries(total: u64, largest: u64, shards: usize, segment_bytes: u64) -> u64 {
+    total.saturating_sub((shards as u64 - 1) * 2 * segment_bytes).max(largest)
+}
+
 /// Whether a replica's log is too large to keep retaining entries that are still needed.
 pub(super) fn is_log_full(io: &Io, replica: &Replica) -> bool {
     is_log_too_large(io, replica.log().size(), replica.log().entry_count())
@@ -53,7 +58,8 @@ pub(super) fn is_log_full(io: &Io, replica: &Replica) -> bool {
 /// Whether a log of `size` bytes and `entries` entries is too large to keep retaining needed entries.
 pub(super) fn is_log_too_large(io: &Io, size: u64, entries: u64) -> bool {
     let retain = io.config.storage.log_retain_bytes;
-    let files = io.storage_status_page.get(Gauge::LogFileBytes);
+    let [total, largest] = [Gauge::LogFileBytes, Gauge::LargestLogBytes].map(|gauge| io.storage_status_page.get(gauge));
+    let files = files_for_entries(total, largest, io.shards.len(), io.config.storage.segment_bytes);
     let data = io.storage_status_page.get(Gauge::DataBytes);
     let free = io.storage_status_page.get(Gauge::FreeBytes);
     is_full(files, size, entries, catch_up_size_max(retain, data, files, free))
@@ -159,6 +165,14 @@ mod tests {
             let actual = catch_up_size_max(RETAIN, data, files, free);
             assert_eq!(actual, expected, "{data} {files} {free}");
         }
+    }
+
+    /// LIVE-4: a node with many shards would otherwise never retain entries for a lagging member.
+    #[test]
+    fn the_segments_of_idle_logs_do_not_count_as_retained_entries() {
+        assert_eq!(files_for_entries(32 * 32, 32, 32, 16), 32);
+        assert_eq!(files_for_entries(500 + 300 + 32, 500, 3, 16), 768, "all busy logs count");
+        assert_eq!(files_for_entries(500, 500, 8, 16), 500, "the other shards have no log");
     }
 
     /// LIVE-4: a restored leader overestimates entry sizes, and would otherwise purge entries that a member is missing.

@@ -262,8 +262,9 @@ impl Groups {
                 }
                 None => {
                     self.ages.forget(*group);
-                    if let Some(leader) = replica.leader_node() {
-                        replica.election_cause().set_leader(leader);
+                    // A second reading could show this replica itself, which runs on another thread.
+                    if let Some(leader) = status.leader.and_then(|leader| status.members.location(leader)) {
+                        replica.election_cause().set_leader(leader.node);
                     }
                 }
             }

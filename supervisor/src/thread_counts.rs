@@ -3,7 +3,7 @@
 use crate::memory;
 use crate::os_checks::MEMLOCK_BYTES_PER_SHARD;
 use crate::start_error::StartFailure;
-use mareedb_config::Config;
+use mareedb_config::{Config, StorageIo};
 use mareedb_ipc::ExitCode;
 use nix::sched::sched_getaffinity;
 use nix::sys::resource::{Resource, getrlimit};
@@ -61,8 +61,9 @@ fn counts_for(config: &Config, machine: Machine) -> ThreadCounts {
         configured => configured,
     };
     let by_tasks = 1 + spare_tasks.saturating_sub(u64::from(workers - 1) * TASKS_PER_WORKER) / TASKS_PER_SHARD;
-    // Leave half of the locked memory to the user's other processes.
-    let by_locked_memory = locked_bytes / 2 / MEMLOCK_BYTES_PER_SHARD;
+    // Only io_uring locks memory. Leave half of it to the user's other processes.
+    let may_use_io_uring = config.storage.io != StorageIo::Threads && locked_bytes >= MEMLOCK_BYTES_PER_SHARD;
+    let by_locked_memory = if may_use_io_uring { locked_bytes / 2 / MEMLOCK_BYTES_PER_SHARD } else { u64::MAX };
     let shards = match (config.storage.shards, config.storage.shard_cores.len()) {
         // BFT mode has only one group.
         _ if config.cluster.bft_mode => 1,
@@ -109,10 +110,18 @@ mod tests {
         assert_eq!(by_memory, [(1, 1), (1, 1), (4, 4)]);
         let by_tasks = [10, 64, 80, 168].map(|tasks| default(Machine { tasks, ..LARGE }));
         assert_eq!(by_tasks, [(1, 1), (1, 1), (3, 1), (8, 3)]);
-        assert_eq!([0, 8].map(|mib: u64| default(Machine { locked_bytes: mib << 20, ..LARGE })), [(8, 1), (8, 4)]);
+        assert_eq!([1, 8].map(|mib: u64| default(Machine { locked_bytes: mib << 20, ..LARGE })), [(8, 1), (8, 4)]);
         let mut large_rings = Config::default();
         (large_rings.ipc.read_ring_bytes, large_rings.ipc.log_ring_bytes) = (128 << 20, 32 << 20);
         assert_eq!(counts(&large_rings, Machine { memory_bytes: 2 << 30, ..LARGE }), (1, 2));
+    }
+
+    #[test]
+    fn locked_memory_does_not_limit_shards_that_write_with_threads() {
+        let mut config = Config::default();
+        assert_eq!(counts(&config, Machine { locked_bytes: 64 << 10, ..LARGE }), (8, 8));
+        config.storage.io = StorageIo::Threads;
+        assert_eq!(counts(&config, Machine { locked_bytes: 8 << 20, ..LARGE }), (8, 8));
     }
 
     #[test]

@@ -72,8 +72,6 @@ pub enum Gauge {
     /// The highest revision in a response of the etcd API. gatewayd sets this and resumes from it after a restart.
     /// On storaged's page, it is the value that had been saved when storaged started.
     EtcdRevision,
-    /// Size of the files of the largest log, in bytes.
-    LargestLogBytes,
 }
 
 /// Identifies a small record on a status page.
@@ -103,6 +101,8 @@ pub enum Cell {
     Findings,
     /// An `Option` of [`crate::EtcdUsage`], written by storaged.
     EtcdUsage,
+    /// The size of each shard's log files in bytes, as a `Vec<u64>`. Written by storaged.
+    LogSizes,
 }
 impl Cell {
     fn index(self) -> usize {
@@ -118,6 +118,7 @@ impl Cell {
             Cell::Unready => 11,
             Cell::Findings => 12,
             Cell::EtcdUsage => 13,
+            Cell::LogSizes => 14,
         }
     }
 }

@@ -3,13 +3,15 @@
 use super::io::Io;
 use crate::group::{ENTRIES_MAX, ENTRIES_RETAINED};
 use crate::replica::Replica;
-use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::{LogPosition, ReplicaId};
+use mareedb_ipc::{Cell, Gauge};
 
 /// Multiple of `storage.log_retain_bytes` that is retained for lagging members. See [`catch_up_size_max`].
 const RETAIN_FOR_MEMBERS: u64 = 32;
 /// Maximum number of entries that a log retains for lagging members.
 const ENTRIES_FOR_MEMBERS_MAX: u64 = 2_000_000;
+/// Number of segments that a shard's log may keep however few entries it has.
+const IDLE_SEGMENTS: u64 = 3;
 
 /// Returns the highest index, at most `upto`, that can be purged now. Purged entries must be covered by a snapshot, and
 /// Raft must have received their outcomes.
@@ -45,9 +47,15 @@ fn is_full(files: u64, size: u64, entries: u64, max: u64) -> bool {
     bytes > max || entries > ENTRIES_FOR_MEMBERS_MAX
 }
 
-/// Returns the size of all logs' files, without the two segments that each further shard keeps even if it has no entries.
-fn files_for_entries(total: u64, largest: u64, shards: usize, segment_bytes: u64) -> u64 {
-    total.saturating_sub((shards as u64 - 1) * 2 * segment_bytes).max(largest)
+/// Returns the size of each shard's log files, or nothing if storaged has not reported them yet.
+fn log_sizes(io: &Io) -> Vec<u64> {
+    io.storage_status_page.read(Cell::LogSizes).unwrap_or_default()
+}
+
+/// Returns the size of all log files, without the segments that the further shards may keep even when they are idle.
+fn files_for_entries(sizes: &[u64], segment_bytes: u64) -> u64 {
+    let further = sizes.iter().skip(1).map(|size| size.saturating_sub(IDLE_SEGMENTS * segment_bytes));
+    sizes.first().copied().unwrap_or(0) + further.sum::<u64>()
 }
 
 /// Whether a replica's log is too large to keep retaining entries that are still needed.
@@ -58,8 +66,7 @@ pub(super) fn is_log_full(io: &Io, replica: &Replica) -> bool {
 /// Whether a log of `size` bytes and `entries` entries is too large to keep retaining needed entries.
 pub(super) fn is_log_too_large(io: &Io, size: u64, entries: u64) -> bool {
     let retain = io.config.storage.log_retain_bytes;
-    let [total, largest] = [Gauge::LogFileBytes, Gauge::LargestLogBytes].map(|gauge| io.storage_status_page.get(gauge));
-    let files = files_for_entries(total, largest, io.shards.len(), io.config.storage.segment_bytes);
+    let files = files_for_entries(&log_sizes(io), io.config.storage.segment_bytes);
     let data = io.storage_status_page.get(Gauge::DataBytes);
     let free = io.storage_status_page.get(Gauge::FreeBytes);
     is_full(files, size, entries, catch_up_size_max(retain, data, files, free))
@@ -69,7 +76,8 @@ pub(super) fn is_log_too_large(io: &Io, size: u64, entries: u64) -> bool {
 /// `logs` logs. Entries are purged once a snapshot covers them.
 pub(super) fn trim_log(io: &Io, replica: &Replica, logs: usize) {
     let retain = io.config.storage.log_retain_bytes;
-    let files = io.storage_status_page.get(Gauge::LargestLogBytes);
+    // Purging this replica's entries cannot shrink the log of another shard.
+    let files = log_sizes(io).get(usize::from(replica.thread().number())).copied().unwrap_or(0);
     let log = replica.log();
     let mut share = retain / logs as u64;
     if files > retain {
@@ -170,9 +178,9 @@ mod tests {
     /// LIVE-4: a node with many shards would otherwise never retain entries for a lagging member.
     #[test]
     fn the_segments_of_idle_logs_do_not_count_as_retained_entries() {
-        assert_eq!(files_for_entries(32 * 32, 32, 32, 16), 32);
-        assert_eq!(files_for_entries(500 + 300 + 32, 500, 3, 16), 768, "all busy logs count");
-        assert_eq!(files_for_entries(500, 500, 8, 16), 500, "the other shards have no log");
+        assert_eq!(files_for_entries(&[48; 32], 16), 48);
+        assert_eq!(files_for_entries(&[500, 0, 348], 16), 800, "all busy logs count");
+        assert_eq!(files_for_entries(&[], 16), 0, "the size is unknown");
     }
 
     /// LIVE-4: a restored leader overestimates entry sizes, and would otherwise purge entries that a member is missing.

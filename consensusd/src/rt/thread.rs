@@ -60,6 +60,11 @@ impl Thread {
         Ok(Thread { number, runtime: Some(handle) })
     }
 
+    /// Returns the number of this thread, which is that of its storage shard.
+    pub fn number(&self) -> u16 {
+        self.number
+    }
+
     /// Returns whether this is the calling thread.
     pub fn is_current(&self) -> bool {
         self.number == thread_number()

@@ -51,9 +51,9 @@ impl LogGauges {
     pub(super) fn set_file_bytes(&self, shard: u16, bytes: u64) {
         let mut logs = self.logs.lock();
         logs[usize::from(shard)].file_bytes = bytes;
-        let sizes = logs.iter().map(|log| log.file_bytes);
-        self.status_page.set(Gauge::LogFileBytes, sizes.clone().sum());
-        self.status_page.set(Gauge::LargestLogBytes, sizes.max().unwrap_or(0));
+        let sizes: Vec<u64> = logs.iter().map(|log| log.file_bytes).collect();
+        self.status_page.set(Gauge::LogFileBytes, sizes.iter().sum());
+        self.status_page.put(Cell::LogSizes, &sizes);
     }
 
     /// Records the latency of a durable write.
@@ -97,10 +97,11 @@ mod tests {
             gauges.set_stalled(shard, has_trouble);
             gauges.set_full(shard, has_trouble);
             gauges.set_file_bytes(shard, bytes);
-            [Gauge::DiskStalled, Gauge::LogFull, Gauge::LogFileBytes, Gauge::LargestLogBytes].map(|it| reader.get(it))
+            [Gauge::DiskStalled, Gauge::LogFull, Gauge::LogFileBytes].map(|it| reader.get(it))
         };
-        assert_eq!(report(1, true, 30), [1, 1, 30, 30]);
-        assert_eq!(report(0, false, 20), [1, 1, 50, 30]);
-        assert_eq!(report(1, false, 10), [0, 0, 30, 20]);
+        assert_eq!(report(1, true, 30), [1, 1, 30]);
+        assert_eq!(report(0, false, 20), [1, 1, 50]);
+        assert_eq!(report(1, false, 10), [0, 0, 30]);
+        assert_eq!(reader.read::<Vec<u64>>(Cell::LogSizes), Some(vec![20, 10]));
     }
 }

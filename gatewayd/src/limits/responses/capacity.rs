@@ -88,6 +88,19 @@ impl ResponseCapacity {
         (bytes <= budget.max() / SHARES && capacity.cover_within(bytes, budget.max() / 2)).then_some(capacity)
     }
 
+    /// Reserves capacity for a transaction's result, which passes the queues and may exceed its connection's share. The
+    /// limit lies between those for starting a transaction and for status responses.
+    pub(super) fn for_outcome(budget: &Arc<ByteBudget>, bytes: usize) -> Option<ResponseCapacity> {
+        let mut capacity = ResponseCapacity::empty(ResponseKind::Read, budget, current_connection());
+        let bytes = bytes.saturating_add(OVERHEAD_BYTES);
+        if !budget.ledger.add_unless_above(bytes, budget.max() / 4 * 7) {
+            return None;
+        }
+        capacity.connection.share.add(bytes);
+        capacity.bytes = bytes;
+        Some(capacity)
+    }
+
     /// Waits for the capacity of a read, first in the queue of its connection and then in that of the node.
     async fn in_turn(budget: &Arc<ByteBudget>, bytes: usize) -> ResponseCapacity {
         let (kind, connection) = (ResponseKind::Read, current_connection());

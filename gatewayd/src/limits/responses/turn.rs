@@ -3,6 +3,7 @@
 //! **Invariant.** BODY-2: a request holds neither memory nor an admission slot while it waits, and only a small
 //! response can pass it. A result that does not fit is therefore dropped, and read again once it is the request's turn.
 
+use super::body::CHUNK_BYTES;
 use super::capacity::{ResponseCapacity, ResponseKind, wait_for_capacity};
 use super::no_capacity;
 use crate::limits::byte_budget::ByteBudget;
@@ -67,6 +68,18 @@ impl<'a> Turn<'a> {
             Some(mut capacity) => capacity.cover(bytes).then_some(capacity),
             None => ResponseKind::Read.reserve_for_client(self.budget, bytes),
         };
+        self.missed_bytes = self.capacity.is_none().then_some(bytes);
+        self.capacity.is_some()
+    }
+
+    /// Charges a result like [`Self::cover`], but fails only if it is large and the budget is far exceeded. This is for
+    /// transactions that may have written.
+    pub(crate) fn cover_outcome(&mut self, bytes: usize) -> bool {
+        if bytes <= CHUNK_BYTES || self.capacity.as_ref().is_some_and(|capacity| capacity.covers(bytes)) {
+            return true;
+        }
+        self.release();
+        self.capacity = ResponseCapacity::for_outcome(self.budget, bytes);
         self.missed_bytes = self.capacity.is_none().then_some(bytes);
         self.capacity.is_some()
     }

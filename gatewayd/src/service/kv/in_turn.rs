@@ -6,7 +6,7 @@ use crate::auth::Caller;
 use crate::limits::memory::SMALL_BYTES;
 use crate::limits::responses::{Charged, Turn};
 use mareedb_api::v1::op::Op;
-use mareedb_api::{ApiError, v1};
+use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::bounds::OUTCOME_BYTES_MAX;
 use prost::Message;
 use std::pin::pin;
@@ -34,9 +34,22 @@ enum Plan {
     Admit,
 }
 
+fn is_read(op: &v1::Op) -> bool {
+    matches!(op.op, Some(Op::Get(_) | Op::Range(_) | Op::Count(_)))
+}
+
+/// Returns the error for a transaction that was applied at `revision`, but whose results are lost.
+fn results_dropped(revision: u64) -> ApiError {
+    let message = format!(
+        "the transaction was applied at revision {revision}, but its results were dropped, because unread responses \
+         have exceeded this node's memory limit"
+    );
+    ApiError::new(ErrorCode::OutcomeUnknown, message)
+        .with_remedy("Read the keys separately. Do not retry the transaction unless it had an idempotency key.")
+}
+
 fn plan(request: &v1::TxnRequest) -> Plan {
     let ops = || request.success.iter().chain(&request.failure);
-    let is_read = |op: &v1::Op| matches!(op.op, Some(Op::Get(_) | Op::Range(_) | Op::Count(_)));
     if ops().any(is_historical_read) {
         // These results are held while the rest of the transaction runs, which may return as much again.
         Plan::Reserve(with_encoding(2 * OUTCOME_BYTES_MAX))
@@ -97,7 +110,7 @@ impl KvService {
     pub(crate) async fn txn_in_turn(
         &self,
         caller: &Caller,
-        mut request: v1::TxnRequest,
+        request: v1::TxnRequest,
     ) -> Result<Charged<v1::TxnResponse>, ApiError> {
         let mut turn = self.router.turn(request.timeout_ms)?;
         let bytes = match plan(&request) {
@@ -109,17 +122,44 @@ impl KvService {
             Plan::Reserve(bytes) => bytes,
             Plan::Admit => 0,
         };
+        // Once the transaction has written, no error may claim that it had no effect.
+        let mut applied_at: Option<u64> = None;
+        loop {
+            let response = self.attempt_txn(caller, &request, bytes, &mut turn).await;
+            let dropped = |revision| ApiError { retryable: true, ..results_dropped(revision) };
+            let response = response.map_err(|error| applied_at.map_or(error, dropped))?;
+            if turn.cover_outcome(with_encoding(response.encoded_len())) {
+                return Ok(turn.finish(response));
+            }
+            let executed = if response.succeeded { &request.success } else { &request.failure };
+            if !executed.iter().all(is_read) || !request.signature.is_empty() {
+                // ONCE-1: only an idempotency key returns the results again without repeating the writes.
+                if request.idempotency_key.is_empty() {
+                    self.router.response_bytes.count_rejection();
+                    return Err(results_dropped(response.revision));
+                }
+                applied_at = Some(response.revision);
+            }
+        }
+    }
+
+    /// Waits for `bytes` of memory, or for that of the previous attempt's results, and then executes a transaction.
+    async fn attempt_txn(
+        &self,
+        caller: &Caller,
+        request: &v1::TxnRequest,
+        bytes: usize,
+        turn: &mut Turn<'_>,
+    ) -> Result<v1::TxnResponse, ApiError> {
+        let is_reserved = bytes > 0 || turn.has_missed();
         turn.wait(bytes).await?;
-        request.timeout_ms = turn.timeout_ms();
-        let mut response = pin!(self.txn(caller, request));
+        let mut response = pin!(self.txn(caller, v1::TxnRequest { timeout_ms: turn.timeout_ms(), ..request.clone() }));
         // PART-9: a transaction that may wait for an unavailable partition gives up its memory.
-        if bytes > 0
-            && let Some(response) = self.router.unless_outage(b"", b"", response.as_mut()).await
-        {
-            return Ok(turn.finish(response?));
+        if is_reserved && let Some(response) = self.router.unless_outage(b"", b"", response.as_mut()).await {
+            return response;
         }
         turn.release();
-        Ok(turn.finish(response.await?))
+        response.await
     }
 }
 
@@ -127,8 +167,9 @@ impl KvService {
 mod tests {
     use super::*;
     use crate::router::tests::TestNode;
-    use mareedb_api::ErrorCode;
     use mareedb_config::Config;
+    use mareedb_ipc::wire::Revision;
+    use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, TxnResult};
 
     fn txn(ops: &[&Op]) -> v1::TxnRequest {
         let success = ops.iter().map(|op| v1::Op { op: Some(Op::clone(op)) }).collect();
@@ -166,5 +207,50 @@ mod tests {
         budget.release(budget.max());
         node.next_call(waiting.as_mut()).await;
         assert!(budget.ledger.reserved() > OUTCOME_BYTES_MAX);
+    }
+
+    #[tokio::test]
+    async fn large_results_beyond_the_budget_are_dropped_and_only_a_safe_transaction_is_repeated() {
+        for (idempotency_key, succeeded, is_repeated) in [("", true, false), ("key", true, true), ("", false, true)] {
+            let mut node = TestNode::new(Config::default());
+            node.set_leaders(1, 1);
+            let (kv, budget) = (node.services.kv.clone(), node.router.response_bytes.clone());
+            let get = Op::Get(v1::op::Get { key: "large".into(), ..Default::default() });
+            let request = v1::TxnRequest {
+                failure: txn(&[&get]).success,
+                idempotency_key: idempotency_key.into(),
+                timeout_ms: 60_000,
+                ..txn(&[&get, &put()])
+            };
+            let item = Item {
+                key: "large".into(),
+                value: vec![b'v'; 20_000].into(),
+                create_revision: Revision(1),
+                mod_revision: Revision(1),
+                version: 1,
+                expiry: None,
+                by: String::new(),
+            };
+            let results = [OpResult::Get { item: Some(item) }].into_iter().chain(succeeded.then_some(OpResult::Put));
+            let outcome = Outcome::Done(TxnResult { succeeded, revision: Revision(7), results: results.collect() });
+
+            let mut running = Box::pin(async { kv.txn_in_turn(Caller::internal(), request).await.map(drop) });
+            let (call, _) = node.first_proposal(running.as_mut()).await;
+            assert!(budget.reserve(2 * budget.max(), usize::MAX));
+            node.respond_to_proposal(call, Ok(&outcome));
+            if !is_repeated {
+                let error = running.await.unwrap_err();
+                assert!(error.code == ErrorCode::OutcomeUnknown && error.message.contains("revision 7"), "{error}");
+                continue;
+            }
+            for _ in 0..10 {
+                assert!(futures::poll!(running.as_mut()).is_pending() && node.has_no_call());
+                tokio::task::yield_now().await;
+            }
+            budget.release(2 * budget.max());
+            let (call, _) = node.next_proposal(running.as_mut()).await;
+            node.respond_to_proposal(call, Ok(&outcome));
+            running.await.unwrap();
+        }
     }
 }

@@ -151,7 +151,8 @@ async fn websockets_have_the_limits_and_the_lifetime_of_other_streams() {
     unmasked.inner.get_mut().write_all(b"\x81\x02{}").unwrap();
     unmasked.assert_closed(CloseCode::Protocol);
     let put_of = |size: usize| json!({ "key": "YQ==", "value": "A".repeat(size) }).to_string();
-    assert_eq!(open(addr, "/v3/kv/put", "").call(&put_of(4 << 20))["code"], 8);
+    let oversized = open(addr, "/v3/kv/put", "").call(&put_of(4 << 20));
+    assert_eq!(oversized["code"], 8, "{oversized}");
     assert_eq!(EtcdClient::new(addr).get("a").await.unwrap(), None);
 
     // A response that is produced in parts is still one message.

@@ -81,6 +81,11 @@ impl FrameDecoder {
         }
     }
 
+    /// Returns the number of bytes that the current frame still has, or 0 between frames.
+    pub(super) fn bytes_left(&self) -> usize {
+        self.frame.as_ref().map_or(0, |frame| usize::try_from(frame.bytes_left).unwrap_or(usize::MAX))
+    }
+
     /// Removes and validates a frame header, if it is complete.
     fn start_frame(&mut self, input: &mut BytesMut) -> Result<Option<Frame>, ProtocolError> {
         let mut cursor = Cursor::new(&input[..]);

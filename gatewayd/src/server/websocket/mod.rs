@@ -32,8 +32,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tungstenite::protocol::frame::coding::{CloseCode, Control, Data, OpCode};
 
-/// The size of the buffer for reading. At most two such parts wait for the call to consume them.
-const READ_BYTES: usize = 4 << 10;
+/// The size of a read between frames, which is the buffer of an idle WebSocket.
+const READ_BYTES_MIN: usize = 4 << 10;
+/// The size of a read within a large frame, as for an HTTP/1 body. Each part of a large request is passed to another
+/// thread for parsing, so smaller parts would be slow. At most two parts wait for the call to consume them.
+const READ_BYTES_MAX: usize = 32 << 10;
 /// The time limit for writing a control frame. The connection's watchdog sees only the frames of the response.
 const CONTROL_LIMIT: Duration = Duration::from_secs(10);
 /// The time that a client has to close its side. Closing earlier could reset the connection, and lose the response.
@@ -164,7 +167,10 @@ async fn receive(
             Ok(Some(Received::Close)) => break CloseCode::Normal,
             Err(ProtocolError) => break CloseCode::Protocol,
             Ok(None) => {
-                input.reserve(READ_BYTES - input.len());
+                // Less than a control frame is left in `input`, so there is always room to read.
+                let mut buffer = BytesMut::with_capacity(decoder.bytes_left().clamp(READ_BYTES_MIN, READ_BYTES_MAX));
+                buffer.extend_from_slice(&input);
+                input = buffer;
                 if socket.read_buf(&mut input).await? == 0 {
                     return Ok(());
                 }

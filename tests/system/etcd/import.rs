@@ -4,6 +4,7 @@ use super::backup::{LEASE, assert_continues, contents, fill, native_client};
 use super::{EtcdClient, await_etcd, bytes, etcd_cluster, pb, serving_etcd};
 use crate::support::real_etcd::RealEtcd;
 use crate::support::{await_healthy, cli_path, code_and_text, healthy, poll_until, run, run_ok, stop, test_cluster};
+use mareedb_client::v1::{self, backup_record, restore_request::Target};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::etcd;
 use mareedb_testbed::tls::{self, Authority, Protection};
@@ -184,4 +185,32 @@ async fn a_rehearsal_is_replaced_only_with_permission_and_a_confirmation() {
     let leases = target.leases().lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner().leases;
     assert!(leases.len() == 2 && leases.iter().any(|lease| lease.id == LEASE), "{leases:?}");
     assert_continues(&target, rehearsed + 4, &contents(&source).await.1).await;
+}
+
+/// RESTORE-6
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_imported_lease_ends_only_after_the_etcd_api_is_enabled() {
+    let mut testbed = healthy(test_cluster(1, "")).await;
+    let node = &testbed.cluster.nodes[0];
+    let db = native_client(node);
+    let lease = backup_record::Record::EtcdLease(backup_record::Lease { lease: 7, ttl_ms: 2_000, by: String::new() });
+    let mut import = db.import_etcd(5, false).await.unwrap();
+    import.add(v1::BackupRecord { record: Some(lease), left_ms: 2_000 }).await.unwrap();
+    import.finish(5).await.unwrap();
+
+    run_ok(node, &["put", "timer", "", "--ttl", "5s"]);
+    poll_until(async || if db.get("timer").await == Ok(None) { Ok(()) } else { Err("the key still exists".into()) })
+        .await;
+    assert_eq!(db.key_space_contents(Target::EtcdImport).await.unwrap().leases, 1, "RESTORE-6");
+
+    testbed.cluster.nodes.iter_mut().for_each(stop);
+    testbed.cluster.enable_etcd().unwrap();
+    testbed.cluster.start_all().unwrap();
+    await_healthy(&testbed).await;
+    let db = native_client(&testbed.cluster.nodes[0]);
+    poll_until(async || match db.key_space_contents(Target::EtcdImport).await {
+        Ok(contents) if contents.leases == 0 => Ok(()),
+        other => Err(format!("the lease has not ended: {other:?}")),
+    })
+    .await;
 }

@@ -107,12 +107,23 @@ fn last_entry_at(group: GroupId, status: &ReplicaStatus) -> Instant {
     now.checked_sub(age.min(POLL_INTERVAL)).unwrap_or(now)
 }
 
+/// Returns whether this node has to end etcd leases.
+///
+/// RESTORE-6: nobody can renew them while no member serves the etcd API, as after a restore with its port closed. Time
+/// is then not logged either, so it counts as an outage (ETCD-15).
+fn ends_etcd_leases(router: &Router) -> bool {
+    let is_served_elsewhere =
+        || router.view().is_some_and(|view| view.members.iter().any(|member| !member.etcd_url.is_empty()));
+    planted!(LeasesEndWhileDisabled => return router.leads(ETCD_GROUP));
+    router.leads(ETCD_GROUP) && (router.config.etcd.enabled || is_served_elsewhere())
+}
+
 /// Polls one key space. `expired` is notified when leases of the first partition may have expired.
 async fn poll_expiries(router: &Router, is_etcd: bool, expired: &Notify) {
     // Each partition's expiry clock and the time at which it reached that value.
     let mut clocks: BTreeMap<GroupId, (u64, Instant)> = BTreeMap::new();
     loop {
-        let all = if is_etcd && !router.leads(ETCD_GROUP) { Vec::new() } else { expiring(router).await };
+        let all = if is_etcd && !ends_etcd_leases(router) { Vec::new() } else { expiring(router).await };
         let stagger = stagger(router);
         let (mut next_poll, mut expiries) = (Instant::now() + POLL_INTERVAL, Vec::new());
         for (part, status) in all.into_iter().filter(|(part, _)| part.group.is_etcd() == is_etcd) {

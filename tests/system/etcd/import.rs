@@ -214,3 +214,22 @@ async fn an_imported_lease_ends_only_after_the_etcd_api_is_enabled() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replacement_with_a_partitioned_backup_can_be_repeated() {
+    let (old, new) = tokio::join!(healthy(test_cluster(1, "")), healthy(test_cluster(1, "")));
+    let (old, new, dir) = (&old.cluster.nodes[0], &new.cluster.nodes[0], tempfile::tempdir().unwrap());
+    let path = dir.path().join("backup");
+    let (file, db) = (path.to_str().unwrap(), native_client(new));
+    run_ok(old, &["put", "a", "saved"]);
+    run_ok(old, &["put", "z", "saved"]);
+    run_ok(old, &["partition", "split", "m"]);
+    run_ok(old, &["backup", file]);
+    for _ in 0..2 {
+        run_ok(new, &["put", "z", "later"]);
+        run_ok(new, &["restore", file, "--replace", "--yes"]);
+        for key in ["a", "z"] {
+            assert_eq!(db.get(key).await.unwrap().unwrap().value, "saved");
+        }
+    }
+}

@@ -27,6 +27,7 @@ impl Inspected {
 
     /// Makes the checks apply to a restore with [`RestoreOptions::replace`](super::RestoreOptions).
     pub fn replace_contents(&mut self) {
+        self.merge_partitions();
         self.replaces = true;
     }
 

@@ -64,8 +64,8 @@ pub struct RestoreOptions {
     pub single_partition: bool,
     /// Accepts a backup that [`is_partial`].
     pub partial: bool,
-    /// Deletes the contents of each key space that the backup has. Such a restore is never resumed. Check with
-    /// [`Client::key_space_contents`] that the cluster supports it.
+    /// Deletes the contents of each key space that the backup has. Such a restore is never resumed, and implies
+    /// `single_partition`. Check with [`Client::key_space_contents`] that the cluster supports it.
     pub replace: bool,
 }
 
@@ -324,7 +324,8 @@ impl Client {
             return Err(precondition_failed("the backup is partial; nothing was restored", remedy).into());
         }
         let mut wanted = reader.moment.clone();
-        if options.single_partition {
+        // Partitions cannot be replaced, so an interrupted replacement that created them could not be repeated.
+        if options.single_partition || options.replace {
             wanted.partitions.clear();
         }
         if options.replace {

@@ -122,7 +122,8 @@ impl BackupService {
         let has_level_5 = self.router.view().is_some_and(|view| view.level >= SCALE_LEVEL);
         if is_start && !is_dry_run && (request.replace || (starts_import && has_level_5)) {
             let replacement = Replacement { backup, deletes_data: request.replace };
-            if !self.replace(caller, target, replacement, deadline).await.map_err(etcd_step_error)? {
+            let may_pause = request.replace || request.awaits_deletion;
+            if !self.replace(caller, target, replacement, may_pause, deadline).await.map_err(etcd_step_error)? {
                 return Ok(v1::RestoreResponse { deleting: true, ..Default::default() });
             }
         }

@@ -268,7 +268,7 @@ impl BackupService {
         let is_start = step.first == 0 && step.records.is_empty();
         if request.replace && is_start && !step.is_last {
             let replacement = Replacement { backup: step.backup, deletes_data: true };
-            if !self.replace(caller, target, replacement, deadline).await? {
+            if !self.replace(caller, target, replacement, true, deadline).await? {
                 return Ok(v1::RestoreResponse { deleting: true, ..Default::default() });
             }
         }

@@ -106,13 +106,14 @@ impl BackupService {
         if may_write { Ok(()) } else { self.require(caller, Power::Admin, deadline).await.map(drop) }
     }
 
-    /// Starts a restore, and deletes what the key space contains. If the caller has asked for the deletion, returns
-    /// `false` when half of the time is over, and the step must be repeated.
+    /// Starts a restore, and deletes what the key space contains. With `may_pause`, returns `false` when half of the
+    /// time is over, and the step must be repeated.
     pub(super) async fn replace(
         &self,
         caller: &Caller,
         target: Target,
         replacement: Replacement,
+        may_pause: bool,
         deadline: Instant,
     ) -> Result<bool, ApiError> {
         if replacement.deletes_data {
@@ -126,7 +127,7 @@ impl BackupService {
         loop {
             let op = Op::Replace(Box::new(replacement.clone()));
             match self.router.write_in(&group, "restore", op, deadline).await? {
-                Some(OpResult::Expire { .. }) if replacement.deletes_data && Instant::now() >= pause_at => {
+                Some(OpResult::Expire { .. }) if may_pause && Instant::now() >= pause_at => {
                     return Ok(false);
                 }
                 Some(OpResult::Expire { .. }) => {}

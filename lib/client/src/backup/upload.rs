@@ -88,7 +88,8 @@ impl<'a> Upload<'a> {
         let partitions = if has_data { Vec::new() } else { self.layout.clone() };
         let moment = Some(v1::BackupMoment { policy, partitions, ..self.moment.clone() });
         let (target, partition) = (self.target.into(), self.start.clone());
-        let request = v1::RestoreRequest { moment, target, partition, replace: self.replaces, ..request };
+        let request =
+            v1::RestoreRequest { moment, target, partition, replace: self.replaces, awaits_deletion: true, ..request };
         let (mut pending, mut since) = (0, Instant::now());
         while since.elapsed() < PENDING_TIMEOUT {
             let response = call!(self.connection, Repeat::Harmless, backups.restore(request)).await?;

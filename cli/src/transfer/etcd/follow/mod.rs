@@ -30,6 +30,9 @@ const LEASES_INTERVAL: Duration = Duration::from_secs(10);
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// Time for which no client may write before a cut-over without a fence.
 const QUIET_TIME: Duration = Duration::from_millis(500);
+/// Follows the error of the last step, which the cluster may have executed nevertheless.
+const UNCERTAIN: &str = "note: the cut-over has failed in its last step, so keep the clients on etcd. This cluster may \
+    serve an outdated\n      copy until you run the command again with --replace.\n";
 
 /// Options for importing an etcd that is in use.
 #[derive(Args)]
@@ -82,14 +85,18 @@ impl<'a> Session<'a> {
         Ok(Follower::new(self.source, position, mirror, self.report).await)
     }
 
-    /// Follows etcd through its outages and compactions, and completes the import.
-    async fn run(&mut self, mut follower: Follower<'a>) -> Result<Summary, Failure> {
-        let drained = loop {
+    /// Follows etcd through its outages and compactions, until a cut-over has stopped its writers.
+    async fn run(&mut self, mut follower: Follower<'a>) -> Result<(Follower<'a>, Drained), Failure> {
+        loop {
             match Box::pin(self.follow(&mut follower)).await {
-                Ok(drained) => break drained,
+                Ok(drained) => return Ok((follower, drained)),
                 Err(stop) => self.recover(&mut follower, stop).await?,
             }
-        };
+        }
+    }
+
+    /// Completes the import, and keeps the fence.
+    async fn complete(&mut self, follower: Follower<'a>, drained: Drained) -> Result<Summary, Failure> {
         let (Drained { totals, stopped_at }, source_revision) = (drained, follower.revision());
         let revision = follower.finish().await?;
         let pause = stopped_at.elapsed();
@@ -227,7 +234,8 @@ async fn has_obsolete_fence(source: &Source, load: &Load) -> Result<bool, Failur
     Ok(is_obsolete)
 }
 
-/// Warns if a client has written to an etcd without a fence after the revision that was imported.
+/// Warns if a client has written to etcd after the revision that was imported. A fence does not rule that out, because
+/// a maintenance job may disarm all alarms.
 async fn warn_of_later_writes(source: &Source, imported: i64) {
     let Ok(header) = source.header().await else { return };
     if let Ok(Some(key)) = source.first_write(imported, header.revision).await {
@@ -290,19 +298,22 @@ pub async fn follow(source: &Source, access: &Access, load: &Load, options: &Fol
             never = report.print_periodically() => never,
         }
     });
-    let result = until_signal(work).await;
+    let (result, note) = match until_signal(work).await {
+        // RESTORE-5: signals have no effect from here on. Once the last step is sent, the cluster may serve, and only
+        // its response tells whether the fence has to stay.
+        Ok((follower, drained)) => (Box::pin(session.complete(follower, drained)).await, UNCERTAIN),
+        Err(failure) => (Err(failure), INCOMPLETE),
+    };
     drop(session);
     let closed = match fence {
         Some(fence) => until_signal(fence.close(source)).await,
         None => Ok(()),
     };
     if result.is_err() {
-        output::to_stderr(INCOMPLETE);
+        output::to_stderr(note);
         closed?;
     }
     let summary = result?;
-    if !options.fence {
-        warn_of_later_writes(source, summary.source_revision).await;
-    }
+    warn_of_later_writes(source, summary.source_revision).await;
     print_summary(&summary, options.fence, &accounts, load.format)
 }

@@ -94,14 +94,20 @@ impl RaftStateMachine<C> for StateMachine {
             }
         }
         let Some(upto) = upto else { return Ok(()) };
-        let mut responses = Vec::new();
-        let respond = |responder: ApplyResponder<C>, outcome| responses.push((responder, outcome));
+        let (timeline, mut is_recorded) = (&self.timeline, false);
+        let mut record_applied = || {
+            if !std::mem::replace(&mut is_recorded, true) {
+                timeline.applied(upto.index);
+            }
+        };
+        // Each outcome is passed on when it arrives, because those of one round may not fit in memory together.
+        let respond = |responder: ApplyResponder<C>, outcome: Bytes| {
+            record_applied();
+            responder.send(Reply(outcome));
+        };
         let applied = apply_upto(&self.storage_session, self.group, upto, &mut waiting, respond).await;
         applied.map_err(io::Error::other)?;
-        self.timeline.applied(upto.index);
-        for (responder, outcome) in responses {
-            responder.send(Reply(outcome));
-        }
+        record_applied();
         for index in waiting.keys() {
             // The entry was applied, but its outcome is lost. The proposer receives `Uncertain` and retries the command
             // with the same identity.

@@ -189,7 +189,8 @@ fn apply_entries(
             )));
         }
         from += entries.len() as u64;
-        for outcome in apply_when_space_allows(shared, group, &entries, results_from)? {
+        let wanted_from = if bytes > max_bytes { u64::MAX } else { results_from };
+        for outcome in apply_when_space_allows(shared, group, &entries, wanted_from)? {
             // consensusd requests the outcomes that do not fit again.
             bytes += outcome.1.len() + OUTCOME_EXTRA_BYTES;
             if bytes > max_bytes {

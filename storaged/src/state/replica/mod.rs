@@ -44,6 +44,8 @@ use std::time::Duration;
 const WRITE_CACHE_DIVISOR: u64 = 2;
 /// Maximum total size of the outcomes that one call returns.
 const OUTCOMES_BYTES_MAX: usize = 16 << 20;
+/// Size of the writes after which applying pauses for a flush. A small entry can store a large outcome.
+const PAUSE_BYTES: u64 = 32 << 20;
 
 /// A replica of a group.
 pub(super) struct Replica {
@@ -95,17 +97,21 @@ struct Seals {
 
 /// The first outcomes of a call, up to [`OUTCOMES_BYTES_MAX`]. The caller requests the rest again.
 #[derive(Default)]
-struct Outcomes {
-    first: Vec<(u64, Bytes)>,
+pub(super) struct Outcomes {
+    pub(super) first: Vec<(u64, Bytes)>,
     bytes: usize,
 }
 
 impl Outcomes {
     fn add(&mut self, index: u64, outcome: Bytes) {
         self.bytes += outcome.len();
-        if self.bytes <= OUTCOMES_BYTES_MAX {
+        if !self.is_full() {
             self.first.push((index, outcome));
         }
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes > OUTCOMES_BYTES_MAX
     }
 }
 
@@ -234,25 +240,26 @@ impl Replica {
         }
     }
 
-    /// Applies entries in one or more batches; see [`super::store::Store::apply`]. Returns `None` without applying
-    /// anything if a snapshot has replaced the tree.
-    pub(super) fn apply(
+    /// Applies entries in one or more batches; see [`super::store::Store::apply`]. Returns the entries that are left
+    /// after writing [`PAUSE_BYTES`], or `None` without applying anything if a snapshot has replaced the tree.
+    pub(super) fn apply<'a>(
         &self,
-        entries: &[LogEntry],
+        entries: &'a [LogEntry],
         results_from: u64,
-    ) -> Result<Option<Vec<(u64, Bytes)>>, StoreError> {
+        outcomes: &mut Outcomes,
+    ) -> Result<Option<&'a [LogEntry]>, StoreError> {
         let mut writer = self.writer.lock();
         if writer.replaced {
             return Ok(None);
         }
         self.integrity.check()?;
-        let mut outcomes = Outcomes::default();
+        let pause_at = self.written.load(Ordering::Acquire) + PAUSE_BYTES;
         let (mut rest, started) = (entries, now());
-        while !rest.is_empty() {
-            rest = self.apply_batch(&mut writer, rest, results_from, &mut outcomes)?;
+        while !rest.is_empty() && self.written.load(Ordering::Acquire) < pause_at {
+            rest = self.apply_batch(&mut writer, rest, results_from, outcomes)?;
         }
         *self.replay_time.lock() += now().saturating_duration_since(started);
-        Ok(Some(outcomes.first))
+        Ok(Some(rest))
     }
 
     /// Applies as many entries as fit in one batch, and returns the rest. On error, none of the batch is applied.
@@ -283,7 +290,7 @@ impl Replica {
             taken += 1;
             let index = entry.position.index;
             let outcome = if applied.is_some_and(|applied| index <= applied.index) {
-                if index < results_from {
+                if index < results_from || outcomes.is_full() {
                     continue;
                 }
                 apply::stored_outcome(&batch, entry)?

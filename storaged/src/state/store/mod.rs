@@ -22,8 +22,8 @@ pub(super) mod verify;
 use super::error::StoreError;
 use super::manifest::Manifest;
 use super::options::StoreOptions;
-use super::replica::Replica;
 use super::replica::compaction::Pressure;
+use super::replica::{Outcomes, Replica};
 use crate::io::sync_dir;
 use bytes::Bytes;
 use lsm_tree::Cache;
@@ -226,7 +226,7 @@ impl Store {
     /// Applies entries, which must follow the last applied one. Already applied entries have no effect.
     ///
     /// Returns up to 16 MiB of command outcomes, starting at index `results_from`. A replica in quarantine applies
-    /// nothing and returns no outcomes.
+    /// nothing and returns no outcomes. Entries that write much are flushed in between, which blocks on disk I/O.
     ///
     /// # Errors
     /// Returns an error on a gap in the entries, damage or an I/O failure. The failed entry and all later ones are then
@@ -261,9 +261,10 @@ impl Store {
     fn apply_together(
         &self,
         group: GroupId,
-        entries: &[LogEntry],
+        mut entries: &[LogEntry],
         results_from: u64,
     ) -> Result<Vec<(u64, Bytes)>, StoreError> {
+        let mut outcomes = Outcomes::default();
         loop {
             // Retry if a snapshot is installed between looking up the replica and applying to it.
             let replica = self.replica(group)?;
@@ -273,10 +274,13 @@ impl Store {
                 })
             };
             let before = phase();
-            let outcomes = match self.quarantine_on_damage(&replica, replica.apply(entries, results_from)) {
+            entries = match self.quarantine_on_damage(&replica, replica.apply(entries, results_from, &mut outcomes)) {
                 Ok(None) => continue,
-                Ok(Some(outcomes)) => outcomes,
-                Err(StoreError::Quarantined(_)) => Vec::new(),
+                Ok(Some(rest)) => rest,
+                Err(StoreError::Quarantined(_)) => {
+                    outcomes.first.clear();
+                    &[]
+                }
                 Err(error) => return Err(error),
             };
             let after = phase();
@@ -287,7 +291,15 @@ impl Store {
                 self.mark_partitions_changed();
             }
             self.notify_applied();
-            return Ok(outcomes);
+            if entries.is_empty() {
+                return Ok(outcomes.first);
+            }
+            // Committed entries must be applied even if the disk is full.
+            if let Err(error) = self.flush_replica(&replica)
+                && !error.is_disk_full()
+            {
+                return Err(error);
+            }
         }
     }
 

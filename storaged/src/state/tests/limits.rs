@@ -136,6 +136,25 @@ fn expired_session_rejects_writes_but_returns_stored_outcomes() {
 }
 
 #[test]
+fn small_entries_with_large_outcomes_are_flushed_while_they_are_applied() {
+    let mut writer = Writer::new();
+    writer.write(2, None, txn(vec![put(b"large", &vec![7; 1 << 20])]));
+    let (first, last) = (writer.index + 1, writer.index + 80);
+    let ops = || txn(vec![put(b"k", b"v"), Op::Get { key: Bytes::from_static(b"large") }]);
+    let entries: Vec<_> = (first..=last).map(|index| entry(index, 3, &write(index, first, None, ops()))).collect();
+    let mut next = first;
+    while next <= last {
+        let outcomes = writer.store.apply(GROUP, &entries, next).unwrap();
+        assert!(!outcomes.is_empty() && writer.store.unflushed_bytes() < 72 << 20);
+        for (index, outcome) in outcomes {
+            assert!(index == next && outcome.len() > 1 << 20, "entry {index}");
+            next += 1;
+        }
+    }
+    assert_eq!(get(&writer.store, b"k", None), Some((Bytes::from_static(b"v"), 80)));
+}
+
+#[test]
 fn an_outcome_that_is_too_large_rolls_back_the_whole_transaction() {
     // TXN-1
     let mut writer = Writer::new();

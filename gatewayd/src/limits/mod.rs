@@ -3,6 +3,7 @@
 pub mod admission;
 pub mod byte_budget;
 pub(crate) mod decoding;
+pub(crate) mod large_values;
 pub(crate) mod ledger;
 pub(crate) mod memory;
 pub mod pauses;

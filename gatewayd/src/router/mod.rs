@@ -41,6 +41,7 @@ pub(crate) use tickets::{Closed, TicketTime};
 use crate::daemons::Calls;
 use crate::limits::admission::{Admission, Kind, Slot};
 use crate::limits::byte_budget::ByteBudget;
+use crate::limits::large_values::LargeValues;
 use crate::limits::memory::{Budgets, body_bytes_max};
 use crate::limits::pauses::Pauses;
 use crate::limits::places::Places;
@@ -100,6 +101,8 @@ pub struct Router {
     pub request_bytes: Arc<ByteBudget>,
     /// Byte budget for responses that clients have not read yet.
     pub response_bytes: Arc<ByteBudget>,
+    /// Predicts how much of that budget a transaction needs.
+    pub(crate) large_values: LargeValues,
     /// Byte budget for watch messages.
     pub watch_bytes: WatchBudget,
     /// Memory for responses that are read page by page.
@@ -198,6 +201,7 @@ impl Router {
             shutdown: Shutdown::default(),
             request_bytes: ByteBudget::new(budgets.requests),
             response_bytes: ByteBudget::new(budgets.responses),
+            large_values: LargeValues::default(),
             watch_bytes: WatchBudget::new(budgets.watches),
             streams: StreamBudget::new(&budgets),
             budgets,

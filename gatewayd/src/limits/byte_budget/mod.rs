@@ -10,6 +10,7 @@
 //! client did not respond to pings.
 
 use super::ledger::Ledger;
+use super::responses::Holders;
 use bytes::Bytes;
 use http::{Request, Version};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
@@ -30,6 +31,8 @@ pub(crate) const OVERHEAD_BYTES: usize = 4 << 10;
 #[derive(Debug)]
 pub struct ByteBudget {
     pub(crate) ledger: Ledger,
+    /// The clients that a waiting response may disconnect.
+    pub(crate) holders: Holders,
     max: usize,
     rejections: AtomicU64,
     /// Whether a task waits for `released`.
@@ -48,7 +51,7 @@ impl ByteBudget {
     /// Creates a budget of `max` bytes.
     pub fn new(max: usize) -> Arc<ByteBudget> {
         let (ledger, rejections, is_awaited, released) = Default::default();
-        Arc::new(ByteBudget { ledger, max, rejections, is_awaited, released })
+        Arc::new(ByteBudget { ledger, holders: Holders::default(), max, rejections, is_awaited, released })
     }
 
     /// Reserves capacity for a request whose body has not arrived yet. Returns `None` if the budget is exhausted.

@@ -264,7 +264,8 @@ impl Outgoing {
         } else {
             let passed = || CLIENT.try_with(|client| client.stream.as_ref()?.next_frame.take()).ok().flatten();
             let reserved = self.capacity.take().or_else(passed).map(|capacity| capacity.resized(data.len()));
-            reserved.or_else(|| self.kind.reserve(&self.budget, &self.connection, data.len()))
+            let reserve = || self.kind.reserve(&self.budget, &self.connection, data.len());
+            reserved.or_else(reserve).map(ResponseCapacity::into_unsent)
         };
         let Some(capacity) = capacity else {
             self.budget.count_rejection();

@@ -7,6 +7,7 @@ use crate::limits::byte_budget::{ByteBudget, OVERHEAD_BYTES};
 use crate::limits::memory::SMALL_BYTES;
 use http::Extensions;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tokio::time::{Instant, timeout_at};
 
 /// Number of connections that together can exhaust the budget by not reading their responses.
@@ -69,6 +70,8 @@ pub(crate) struct ResponseCapacity {
     pub(super) bytes: usize,
     /// Set for a watch message, which is charged to this backlog instead of its connection's share.
     pub(super) backlog: Option<Arc<Backlog>>,
+    /// Whether the capacity counts among its connection's unsent frames.
+    is_unsent: bool,
 }
 
 /// Returns the size to which a reservation of `held` bytes changes for a message of `bytes`. It ignores a small excess.
@@ -79,7 +82,7 @@ pub(super) fn resized(held: usize, bytes: usize) -> usize {
 
 impl ResponseCapacity {
     fn empty(kind: ResponseKind, budget: &Arc<ByteBudget>, connection: Arc<Connection>) -> ResponseCapacity {
-        ResponseCapacity { kind, budget: budget.clone(), connection, bytes: 0, backlog: None }
+        ResponseCapacity { kind, budget: budget.clone(), connection, bytes: 0, backlog: None, is_unsent: false }
     }
 
     /// Reserves capacity for a read only if half of the budget and of the connection's share stay free.
@@ -106,9 +109,9 @@ impl ResponseCapacity {
         let (kind, connection) = (ResponseKind::Read, current_connection());
         let (limit, bytes) = (kind.limit(budget, bytes), bytes.saturating_add(OVERHEAD_BYTES));
         let share = connection.share.reserve_in_turn(bytes, limit / SHARES).await;
-        budget.ledger.reserve_in_turn(bytes, limit).await.keep();
+        budget.holders.wait_evicting(budget.ledger.reserve_in_turn(bytes, limit)).await.keep();
         share.keep();
-        ResponseCapacity { kind, budget: budget.clone(), connection, bytes, backlog: None }
+        ResponseCapacity { kind, budget: budget.clone(), connection, bytes, backlog: None, is_unsent: false }
     }
 
     /// Returns the capacity for a message of a long-lived stream. Only a message without events, or of a call other
@@ -126,7 +129,7 @@ impl ResponseCapacity {
         };
         backlog.add(bytes);
         let (budget, connection) = (budget.clone(), connection.clone());
-        Some(ResponseCapacity { kind, budget, connection, bytes, backlog: Some(backlog.clone()) })
+        Some(ResponseCapacity { kind, budget, connection, bytes, backlog: Some(backlog.clone()), is_unsent: false })
     }
 
     /// Returns whether the capacity suffices for a response of `bytes`.
@@ -158,6 +161,19 @@ impl ResponseCapacity {
         self.budget.ledger.resize(self.bytes, bytes);
         self.connection.share.resize(self.bytes, bytes);
         self.bytes = bytes;
+        self.into_unsent()
+    }
+
+    /// Records that the response now waits only for its client, which loses its connection if it stops reading a large
+    /// one while others need the memory.
+    pub(super) fn into_unsent(mut self) -> ResponseCapacity {
+        if self.bytes > CHUNK_BYTES + OVERHEAD_BYTES && !self.is_unsent {
+            self.is_unsent = true;
+            self.connection.unsent_frames.on_queued();
+            if !self.connection.is_holder.swap(true, Ordering::Relaxed) {
+                self.budget.holders.add(&self.connection);
+            }
+        }
         self
     }
 
@@ -184,6 +200,9 @@ impl ResponseCapacity {
 
 impl Drop for ResponseCapacity {
     fn drop(&mut self) {
+        if self.is_unsent {
+            self.connection.unsent_frames.on_written();
+        }
         self.budget.release(self.bytes);
         match &self.backlog {
             Some(backlog) => backlog.release(self.bytes),

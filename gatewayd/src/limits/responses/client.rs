@@ -43,8 +43,10 @@ pub(super) struct Connection {
     pub(super) share: Ledger,
     /// This connection's share of the memory for streamed responses.
     pub(super) frames: OnceLock<Pool>,
-    /// The frames of streamed responses that wait for the client.
+    /// The large responses, and the frames of streamed ones, that wait for the client.
     pub(super) unsent_frames: UnwrittenChunks,
+    /// Whether the connection is among the holders of the response budget.
+    pub(super) is_holder: AtomicBool,
     /// Notified when a stream's chunks can be freed only by closing the connection.
     pub(super) must_close: Notify,
     /// Has one receiver for each request whose response is not complete.

@@ -12,6 +12,7 @@
 mod body;
 mod capacity;
 mod client;
+mod holders;
 mod streamed;
 #[cfg(test)]
 mod tests;
@@ -24,6 +25,7 @@ pub use capacity::ResponseKind;
 pub(crate) use capacity::{ResponseCapacity, wait_for_capacity};
 pub(crate) use client::stall_deadline;
 pub use client::{ClientResponses, OpenRequest};
+pub(crate) use holders::Holders;
 pub(crate) use streamed::{Charge, Recipient, StreamBudget};
 pub(crate) use turn::{Charged, Turn};
 pub use watchdog::{StreamExecutor, Watchdog};

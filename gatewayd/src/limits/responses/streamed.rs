@@ -5,19 +5,13 @@
 
 use super::capacity::ResponseCapacity;
 use super::client::{CLIENT, Connection};
+use super::holders::Holders;
 use crate::limits::memory::Budgets;
 use bytes::Bytes;
 use mareedb_planted::planted;
 use parking_lot::Mutex;
-use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
-
-/// While other responses wait for memory, a client that holds some is disconnected if it reads nothing for this long.
-const STALL_LIMIT: Duration = Duration::from_secs(10);
-/// The interval at which a waiting response looks for such clients.
-const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A number of bytes for which tasks queue.
 pub(super) struct Pool {
@@ -123,7 +117,7 @@ pub(crate) struct StreamBudget {
     pages: Pool,
     largest_page: usize,
     /// The connections that have used frames.
-    recipients: Mutex<Vec<Weak<Connection>>>,
+    recipients: Holders,
 }
 
 /// Returns an upper bound on the size of items in any encoding.
@@ -134,7 +128,7 @@ fn frame_bytes(item_bytes: usize) -> usize {
 impl StreamBudget {
     pub(crate) fn new(budgets: &Budgets) -> StreamBudget {
         let [sorts, frames, pages] = [budgets.sorts, budgets.streamed, budgets.pages].map(Pool::new);
-        StreamBudget { sorts, frames, pages, largest_page: budgets.largest_page, recipients: Mutex::default() }
+        StreamBudget { sorts, frames, pages, largest_page: budgets.largest_page, recipients: Holders::default() }
     }
 
     pub(crate) async fn sort(&self, bytes: usize) -> Charge {
@@ -143,26 +137,12 @@ impl StreamBudget {
 
     /// Waits for memory that clients may hold, and disconnects those that have stopped reading.
     async fn acquire_evicting(&self, pool: &Pool, bytes: usize) -> Charge {
-        let mut turn = std::pin::pin!(pool.acquire(bytes));
-        loop {
-            if let Ok(permit) = timeout(EVICTION_INTERVAL, &mut turn).await {
-                return permit.into();
-            }
-            for connection in self.recipients.lock().iter().filter_map(Weak::upgrade) {
-                let stalled = connection.unsent_frames.stalled_since();
-                if stalled.is_some_and(|since| since.max(connection.unwritten.last_progress()).elapsed() >= STALL_LIMIT)
-                {
-                    connection.must_close.notify_one();
-                }
-            }
-        }
+        self.recipients.wait_evicting(pool.acquire(bytes)).await.into()
     }
 
     fn share<'a>(&self, recipient: &'a Recipient) -> &'a Pool {
         recipient.0.frames.get_or_init(|| {
-            let mut all = self.recipients.lock();
-            all.retain(|connection| connection.strong_count() > 0);
-            all.push(Arc::downgrade(&recipient.0));
+            self.recipients.add(&recipient.0);
             Pool::new(self.frames.max / 2)
         })
     }
@@ -193,6 +173,7 @@ impl StreamBudget {
 
 #[cfg(test)]
 mod tests {
+    use super::super::holders::STALL_LIMIT;
     use super::*;
     use futures::FutureExt;
     use mareedb_config::Config;

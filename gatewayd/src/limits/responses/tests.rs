@@ -102,6 +102,28 @@ async fn a_response_holds_capacity_until_its_last_chunk_is_written() {
 }
 
 #[tokio::test]
+async fn a_waiting_read_disconnects_only_the_clients_that_leave_a_response_unread() {
+    let budget = ByteBudget::new(3 * (BYTES + OVERHEAD_BYTES));
+    let [stalled, reading, unserved]: [Arc<Connection>; 3] = Default::default();
+    let reserve = |client: &Arc<Connection>| ResponseKind::Read.reserve(&budget, client, BYTES).unwrap();
+    drop(reserve(&unserved).resized(BYTES));
+    let _held = [reserve(&stalled).resized(BYTES), reserve(&reading).resized(BYTES), reserve(&unserved)];
+    let now = Instant::now();
+    for client in [&stalled, &reading, &unserved] {
+        client.unsent_frames.set_progress(now - super::holders::STALL_LIMIT);
+        client.unwritten.set_progress(now - super::holders::STALL_LIMIT);
+    }
+    reading.unwritten.set_progress(now + LATER);
+    tokio::select! {
+        _ = wait_for_capacity(&budget, BYTES, now + LATER) => panic!("the stalled client should be disconnected"),
+        () = stalled.must_close.notified() => {}
+    }
+    for client in [&reading, &unserved] {
+        assert!(futures::FutureExt::now_or_never(client.must_close.notified()).is_none());
+    }
+}
+
+#[tokio::test]
 async fn a_short_response_ends_with_its_only_chunk() {
     let mut short = response(CHUNK_BYTES);
     let _held = chunk(&mut short).await;

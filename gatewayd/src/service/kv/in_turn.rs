@@ -30,7 +30,8 @@ enum Plan {
     Repeat,
     /// It reserves this much before it is executed.
     Reserve(usize),
-    /// It reads only single keys, which are usually small. Reserving the largest result would let few run at a time.
+    /// It reads only single keys, which are usually small. Reserving the largest result would let few run at a time,
+    /// so it reserves only for the values that are known to be large.
     Admit,
 }
 
@@ -106,6 +107,17 @@ impl KvService {
         }
     }
 
+    /// Returns the size of the large values that a transaction is expected to get.
+    fn expected_result_bytes(&self, request: &v1::TxnRequest) -> usize {
+        let of_op = |op: &v1::Op| {
+            let Some(Op::Get(get)) = &op.op else { return 0 };
+            let bytes = self.router.large_values.bytes(&get.key);
+            if bytes == 0 { 0 } else { bytes + get.key.len() + ITEM_OVERHEAD_BYTES }
+        };
+        let of_branch = |ops: &[v1::Op]| ops.iter().map(of_op).sum::<usize>();
+        of_branch(&request.success).max(of_branch(&request.failure)).min(OUTCOME_BYTES_MAX)
+    }
+
     /// Executes a transaction like [`Self::txn`], once there is memory for its response.
     pub(crate) async fn txn_in_turn(
         &self,
@@ -120,7 +132,7 @@ impl KvService {
                     .await;
             }
             Plan::Reserve(bytes) => bytes,
-            Plan::Admit => 0,
+            Plan::Admit => with_encoding(self.expected_result_bytes(&request)),
         };
         // Once the transaction has written, no error may claim that it had no effect.
         let mut applied_at: Option<u64> = None;
@@ -207,6 +219,27 @@ mod tests {
         budget.release(budget.max());
         node.next_call(waiting.as_mut()).await;
         assert!(budget.ledger.reserved() > OUTCOME_BYTES_MAX);
+    }
+
+    #[tokio::test]
+    async fn body_2_a_write_waits_for_its_turn_only_if_it_gets_a_large_value() {
+        let mut node = TestNode::new(Config::default());
+        node.set_leaders(1, 1);
+        let (kv, budget) = (node.services.kv.clone(), node.router.response_bytes.clone());
+        node.router.large_values.set(b"large", 1 << 20);
+        let request = |key: &'static str| {
+            let get = Op::Get(v1::op::Get { key: key.into(), ..Default::default() });
+            v1::TxnRequest { timeout_ms: 60_000, ..txn(&[&put(), &get]) }
+        };
+        assert!(budget.reserve(budget.max(), budget.max()));
+        let mut large = Box::pin(async { kv.txn_in_turn(Caller::internal(), request("large")).await.map(drop) });
+        for _ in 0..10 {
+            assert!(futures::poll!(large.as_mut()).is_pending() && node.has_no_call());
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(node.router.admission.usage().0, 0, "a waiting request holds no slot");
+        let mut small = Box::pin(async { kv.txn_in_turn(Caller::internal(), request("small")).await.map(drop) });
+        node.next_call(small.as_mut()).await;
     }
 
     #[tokio::test]

@@ -47,6 +47,20 @@ need_python_tools() {
     PATH=$prefix/bin:$PATH
 }
 
+# Installs Patroni for the system's Python, which the user postgres can run too.
+need_patroni() {
+    local prefix=$tools/patroni packages=(
+        patroni==4.0.6 click==8.1.7 dnspython==2.7.0 prettytable==3.11.0 psutil==6.1.0 psycopg2-binary==2.9.10
+        python-dateutil==2.9.0.post0 python-etcd==0.4.5 PyYAML==6.0.2 six==1.16.0 urllib3==2.2.3 wcwidth==0.2.13
+        ydiff==1.4.2
+    )
+    [ "$(cat "$prefix/installed" 2>/dev/null)" != "${packages[*]}" ] || return 0
+    /usr/bin/python3 -c 'import ensurepip' 2>/dev/null || install_packages python3-venv
+    /usr/bin/python3 -m venv "$prefix" &&
+        "$prefix/bin/pip" install --quiet --disable-pip-version-check --no-deps "${packages[@]}" || return
+    echo "${packages[*]}" >"$prefix/installed"
+}
+
 # Installs the console's npm packages, unless the installed ones match the lock file.
 need_web_packages() {
     cmp -s gatewayd/web/package-lock.json gatewayd/web/node_modules/.installed && return

@@ -90,6 +90,16 @@ def kubernetes(_: int) -> list[Step]:
     return [Step("startup", lambda _: f"{BIN}/maree-db-bench kubernetes-startup {options}", skip_reason=reason)]
 
 
+def round_trip(_: int) -> list[Step]:
+    """Moves a real kube-apiserver and a real Patroni from etcd to Maree-DB and back."""
+    can_run = shutil.which("kube-apiserver") and shutil.which("kubeadm") and os.geteuid() == 0
+    reason = "" if can_run else "this needs root, and kube-apiserver and kubeadm in PATH"
+    return [
+        Step("direct", lambda _: "tests/round-trip/run", skip_reason=reason),
+        Step("rehearsed", lambda _: "tests/round-trip/run --rehearse", skip_reason=reason),
+    ]
+
+
 def soak(first: int) -> list[Step]:
     def step(name: str, options: str) -> Step:
         runner = f"{BIN}/maree-db-chaos {options} --seed {first} --dir {BIN.parent}/chaos/{name}"
@@ -138,6 +148,7 @@ JOBS: dict[str, tuple[int, Callable[[int], list[Step]]]] = {
     "guide": (4, guide),
     "etcd": (1, etcd),
     "kubernetes": (1, kubernetes),
+    "round-trip": (1, round_trip),
     "seeds": (2, seeds),
     "soak": (2, soak),
 }

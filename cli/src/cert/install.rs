@@ -69,6 +69,19 @@ fn edited(text: &str, settings: &[(&str, &str, &str)]) -> Option<String> {
     Some(if text.contains("\r\n") { new.replace('\n', "\r\n") } else { new })
 }
 
+/// Loads the configuration. It may already name the etcd port's certificates, which are valid only once TLS is enabled.
+fn load(settings: &Path) -> Result<Config, Failure> {
+    mareedb_config::load(settings).or_else(|problems| {
+        let is_about_etcd = problems.problems.iter().all(|problem| problem.key.starts_with("etcd."));
+        let text = std::fs::read_to_string(settings).ok().filter(|_| is_about_etcd);
+        let with_tls = text.and_then(|text| edited(&text, &[("tls", "mode", "permissive")]));
+        let config = with_tls.and_then(|text| mareedb_config::parse(&text, &problems.file).ok());
+        let mut config = config.ok_or_else(|| Failure::Usage(problems.to_string()))?;
+        config.tls.mode = TlsMode::Off;
+        Ok(config)
+    })
+}
+
 impl Install {
     /// Checks that the new certificate was issued by a CA that this node already trusts. The other nodes are assumed to
     /// trust the same CAs.
@@ -90,7 +103,7 @@ impl Install {
     }
 
     pub fn run(self, settings: &Path, format: Format) -> Result<Exit, Failure> {
-        let before = mareedb_config::load(settings).map_err(|problems| Failure::Usage(problems.to_string()))?;
+        let before = load(settings)?;
         if before.tls.key_file.is_some() || before.tls.ca_file.is_some() {
             return Err(Failure::Local(
                 "this node reads its key or its CAs from separate files; nothing was changed\n       Replace those \
@@ -219,5 +232,17 @@ mod tests {
             edited("[log]\nlevel = 'info'", &required).unwrap(),
             "[log]\nlevel = 'info'\n\n[tls]\nmode = \"required\"\n"
         );
+    }
+
+    #[test]
+    fn the_etcd_ports_certificates_may_be_configured_before_tls_is_enabled() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mode = |text: &str| {
+            std::fs::write(file.path(), text).unwrap();
+            load(file.path()).ok().map(|config| config.tls.mode)
+        };
+        assert_eq!(mode("[etcd]\ncert_file = \"/etc/etcd.crt\"\n"), Some(TlsMode::Off));
+        assert_eq!(mode("[etcd]\ncert_file = \"etcd.crt\"\n"), None);
+        assert_eq!(mode("[tls]\nmode = \"unknown\"\n"), None);
     }
 }

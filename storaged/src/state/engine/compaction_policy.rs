@@ -14,10 +14,12 @@ pub(super) const TABLE_BYTES_MAX: u64 = 64 << 20;
 const TABLE_BYTES_MIN: u64 = 16 * MIB;
 /// A tree up to this size is compacted into one table, because a node may have a thousand trees.
 pub(super) const SMALL_TREE_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 2 * MIB };
-/// The number of runs at which a small tree is compacted, unless most of it is in one run.
+/// The number of runs at which a small tree is compacted, unless that would mostly rewrite one large run.
 const SMALL_TREE_RUNS: usize = 4;
 /// The number of runs at which it is compacted in any case.
 const SMALL_TREE_RUNS_MAX: usize = 12;
+/// A run of up to this size never delays that, so that a nearly empty partition keeps few files.
+const CHEAP_REWRITE_BYTES: u64 = 256 << 10;
 /// The number of runs at which level 0 is compacted. Every lookup checks each of them.
 pub(super) const FLUSHED_RUNS: usize = if cfg!(test) { 3 } else { 16 };
 /// At this size, half as many runs suffice. So does a pause of the flushes, so that a burst leaves no work to later
@@ -108,13 +110,19 @@ fn merge_into(levels: &Levels, mut inputs: Vec<Table>, level: usize) -> Job {
     Job { inputs, level }
 }
 
+/// Returns whether to compact a small tree whose runs have these sizes. The partitions of a node flush together, so each
+/// flush may add very little to a tree.
+pub(super) fn is_small_tree_due(sizes: &[u64]) -> bool {
+    let (largest, total) = (sizes.iter().copied().max().unwrap_or(0), sizes.iter().sum::<u64>());
+    let is_cheap = largest <= CHEAP_REWRITE_BYTES.max(total / 2);
+    sizes.len() >= if is_cheap { SMALL_TREE_RUNS } else { SMALL_TREE_RUNS_MAX }
+}
+
 /// Returns the compactions that are due, the most urgent first.
 pub(super) fn due(levels: &Levels, has_burst_ended: bool) -> Vec<Job> {
     if bytes(levels.tables()) <= SMALL_TREE_BYTES {
-        // The partitions of a node flush together, so each flush may add very little to a tree.
         let sizes: Vec<u64> = levels.runs().filter(|run| !run.0.is_empty()).map(|run| bytes(&run.0)).collect();
-        let has_grown = 2 * sizes.iter().max().unwrap_or(&0) <= sizes.iter().sum();
-        let is_due = sizes.len() >= if has_grown { SMALL_TREE_RUNS } else { SMALL_TREE_RUNS_MAX };
+        let is_due = is_small_tree_due(&sizes);
         return Vec::from_iter(is_due.then(|| Job { inputs: levels.tables().cloned().collect(), level: DEPTH }));
     }
     let mut jobs = merges(levels, crowded_families(levels));

@@ -405,17 +405,10 @@ fn overwritten_data_does_not_accumulate_in_free_levels() {
 
 #[test]
 fn a_small_tree_is_not_rewritten_for_a_few_small_flushes() {
-    let (engine, _dir) = create();
-    // The values differ, so that they cannot be compressed.
-    let value =
-        |number: u8| Vec::from_iter((0..64).map(|at| xxhash_rust::xxh3::xxh3_64(&[number, at]).to_le_bytes()[0]));
-    (0..100).for_each(|number| write(&engine, [key(number)], Some(&value(number))));
-    flush(&engine);
-    let overwrite = |keys: std::ops::Range<u8>| {
-        write_table(&engine, keys, Some(b"new"));
-        compact(&engine);
-        engine.table_ids().len()
+    let flushes_until_due = |tree: u64, flush: u64| {
+        (0..100).find(|count| compaction_policy::is_small_tree_due(&[vec![flush; *count], vec![tree]].concat()))
     };
-    assert_eq!([(); 4].map(|()| overwrite(0..1)), [2, 3, 4, 5]);
-    assert!((0..8).any(|_| overwrite(0..1) == 1), "the number of tables should be bounded");
+    assert_eq!(flushes_until_due(MIB, 1_000), Some(11));
+    assert_eq!(flushes_until_due(MIB, MIB / 8), Some(8));
+    assert_eq!(flushes_until_due(MIB / 8, 1_000), Some(3));
 }

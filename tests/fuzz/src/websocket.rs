@@ -6,9 +6,12 @@ use mareedb_gatewayd::server::websocket::frames::{FrameDecoder, Received};
 /// The size of the largest control frame's payload, plus its header.
 const RETAINED_BYTES_MAX: usize = 125 + 14;
 
+/// An item other than data, after this many bytes of the messages.
+type Item = (usize, Option<Received>);
+
 /// Decodes bytes that arrive in chunks of the given size. Returns the bytes of all messages, each other item with its
 /// position among them, and whether the frames were valid.
-fn decode(bytes: &[u8], chunk_bytes: usize) -> (Vec<u8>, Vec<(usize, Option<Received>)>, bool) {
+fn decode(bytes: &[u8], chunk_bytes: usize) -> (Vec<u8>, Vec<Item>, bool) {
     let (mut decoder, mut input) = (FrameDecoder::default(), BytesMut::new());
     let (mut data, mut items) = (Vec::new(), Vec::new());
     for chunk in bytes.chunks(chunk_bytes) {

@@ -125,13 +125,13 @@ fn full_disk_loses_nothing_and_does_not_advance_the_persisted_position() {
         Replica::new(&listed, tree, &options).unwrap()
     };
     let first = replica(tree);
-    first.apply(&[entry(0, 1, &open_session())], 0).unwrap();
+    first.apply(&[entry(0, 1, &open_session())], 0, &mut Default::default()).unwrap();
     let persisted = first.flush().unwrap();
     assert_eq!(first.unflushed(), 0);
     FREE.store(0, Ordering::Release);
     for index in 1..10 {
         let command = write(index, 1, None, put_both(index));
-        first.apply(&[entry(index, index, &command)], 0).unwrap();
+        first.apply(&[entry(index, index, &command)], 0, &mut Default::default()).unwrap();
         assert!(matches!(first.flush(), Err(StoreError::Io(_))));
         first.compact().unwrap();
         assert_eq!(first.persisted(), persisted);

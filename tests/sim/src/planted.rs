@@ -163,6 +163,10 @@ pub fn is_likely_to_detect(fault: Fault, plan: &Plan) -> bool {
         Fault::StartedUnapplied | Fault::StartedShown => {
             plan.nodes == 3 && plan.share_of(&[Kind::StorageAtStart]) >= 30 && plan.kinds.contains(&Kind::DiskFailure)
         }
+        // The founder must be lost after the cluster has formed, but before its first election.
+        Fault::FounderBegins => {
+            plan.loss.as_ref().is_some_and(|loss| loss.nodes == [0] && (200..400).contains(&(loss.at_ns / 1_000_000)))
+        }
         Fault::CopyCounts => plan.faulty_s > 60 && plan.gap_ms >= 3_000,
         Fault::StrangersRefused => plan.ends_with_unknown_leader && plan.gap_ms >= 3_000,
         _ => true,

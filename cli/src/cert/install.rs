@@ -241,8 +241,8 @@ mod tests {
             std::fs::write(file.path(), text).unwrap();
             load(file.path()).ok().map(|config| config.tls.mode)
         };
-        assert_eq!(mode("[etcd]\ncert_file = \"/etc/etcd.crt\"\n"), Some(TlsMode::Off));
-        assert_eq!(mode("[etcd]\ncert_file = \"etcd.crt\"\n"), None);
+        assert_eq!(mode("[etcd]\nenabled = true\ncert_file = \"/etc/etcd.crt\"\n"), Some(TlsMode::Off));
+        assert_eq!(mode("[etcd]\nenabled = true\ncert_file = \"etcd.crt\"\n"), None);
         assert_eq!(mode("[tls]\nmode = \"unknown\"\n"), None);
     }
 }

@@ -131,6 +131,8 @@ pub async fn run(args: &Args) -> Result<(), String> {
         "--follow",
         "--fence",
     ]);
+    // Starting the target has written a key to check that it serves.
+    command.args(["--replace", "--yes"]);
     command.args(["--etcd", &source.addrs[0].to_string()]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut import = Import(spawn_child(command).map_err(to_text)?);
     let (input, output) = import.0.stdin.take().zip(import.0.stdout.take()).ok_or("the import has no pipes")?;

@@ -135,6 +135,8 @@ export interface EtcdUsage {
   leases: number;
   /** Time for which the node has observed the same compact_revision. */
   uncompacted_ms: number;
+  /** Whether a restore or an import is unfinished. */
+  restoring: boolean;
 }
 
 /** The progress of a long-running operation. */

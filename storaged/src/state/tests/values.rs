@@ -189,13 +189,14 @@ fn values_that_wait_for_their_file_count_as_unflushed() {
     let (log, current) = (Vec::new(), BTreeMap::new());
     let mut fixture = Fixture { dir, store, log, current };
     fixture.apply(&open_session());
-    for key in 0..60 {
+    // A call that writes 32 MiB would flush by itself.
+    for key in 0..30 {
         fixture.put(key, MIB);
     }
     fixture.apply(&Command::Raise { level: 1 });
     fixture.store.flush(GROUP).unwrap();
     let before = fixture.store.unflushed_bytes();
-    fixture.delete_many(60);
+    fixture.delete_many(30);
     let counted = fixture.store.unflushed_bytes() - before;
     fixture.store.flush(GROUP).unwrap();
     let flushed = fixture.value_bytes();

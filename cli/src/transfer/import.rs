@@ -11,13 +11,16 @@ use crate::replace::ReplaceOptions;
 use crate::streams::{Input, temporary_file};
 use bytes::Bytes;
 use clap::Args;
+use futures::StreamExt;
 use futures::future::try_join_all;
+use futures::stream::FuturesOrdered;
 use mareedb_api::keys::lease_in_name;
 use mareedb_api::rest::Encoding;
 use mareedb_api::{ErrorCode, v1};
 use mareedb_client::{Client, Connection, compare};
 use mareedb_config::bounds::{TTL_MS_MAX, TTL_MS_MIN};
-use std::collections::HashSet;
+use std::cell::Cell;
+use std::collections::{HashSet, VecDeque};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{BufReader, Seek};
@@ -27,6 +30,8 @@ use tokio::sync::mpsc;
 /// Maximum number of puts per transaction, which matches a node's default limit.
 const BATCH_PUTS: usize = 128;
 const BATCH_BYTES: usize = 512 << 10;
+/// Maximum number of batches that are being written at a time.
+const BATCHES_MAX: usize = 4;
 
 /// Import keys.
 #[derive(Args)]
@@ -170,45 +175,104 @@ fn entries(mut input: &File, (format, encoding): Syntax) -> Result<Entries<'_>, 
 /// The entries with the longest key, the longest value, and the longest `on_expiry`.
 type Longest = [Option<Entry>; 3];
 
-/// The state of an import's write phase.
-struct BatchWriter<'a> {
-    client: &'a Client,
+/// What has become of the entries before a line.
+#[derive(Clone, Copy, Default)]
+struct Tally {
     /// The first line that might not have been written yet.
     line: u64,
-    total: u64,
-    /// Maximum number of puts per transaction. It is reduced when the node rejects a batch.
-    batch_limit: usize,
     written: u64,
     expired: u64,
     /// Number of lock keys that were left unchanged.
     kept: u64,
+}
+
+/// The state of an import's write phase.
+struct BatchWriter<'a> {
+    client: &'a Client,
+    total: u64,
+    done: Tally,
     progress: Progress,
 }
 
-/// Sends the entries in batches with distinct keys, until an error occurs or the receiver is gone.
-fn send_batches(entries: Entries<'_>, batches: &mpsc::Sender<Vec<Entry>>) -> Result<(), (u64, String)> {
-    let (mut batch, mut keys, mut bytes) = (Vec::new(), HashSet::new(), 0);
+/// Entries with distinct keys.
+#[derive(Default)]
+struct Batch {
+    entries: Vec<Entry>,
+    /// Whether a batch that may still be in flight has one of these keys. It must finish first, so that the later line
+    /// wins.
+    repeats_key: bool,
+}
+
+/// Sends the entries in batches, until an error occurs or the receiver is gone.
+fn send_batches(entries: Entries<'_>, batches: &mpsc::Sender<Batch>) -> Result<(), (u64, String)> {
+    let (mut batch, mut keys, mut bytes) = (Batch::default(), HashSet::new(), 0);
+    let mut earlier_keys = VecDeque::<HashSet<Bytes>>::new();
     for entry in entries {
         let entry = entry?;
         bytes += entry.key.len() + entry.value.len();
-        // A duplicate key starts a new batch, so that the later line wins.
-        if batch.len() == BATCH_PUTS || bytes > BATCH_BYTES || keys.contains(&entry.key) {
+        if batch.entries.len() == BATCH_PUTS || bytes > BATCH_BYTES || keys.contains(&entry.key) {
             if batches.blocking_send(std::mem::take(&mut batch)).is_err() {
                 return Ok(());
             }
-            keys.clear();
+            earlier_keys.push_front(std::mem::take(&mut keys));
+            earlier_keys.truncate(BATCHES_MAX - 1);
             bytes = entry.key.len() + entry.value.len();
         }
+        batch.repeats_key |= earlier_keys.iter().any(|earlier| earlier.contains(&entry.key));
         keys.insert(entry.key.clone());
-        batch.push(entry);
+        batch.entries.push(entry);
     }
     // The receiver reports its own failure.
     let _ = batches.blocking_send(batch);
     Ok(())
 }
 
+/// Writes entries with distinct keys, and counts them in `tally`. `batch_limit` is the maximum number of puts per
+/// transaction, and is reduced when the node rejects one.
+async fn write(
+    client: &Client,
+    mut remaining: &[Entry],
+    batch_limit: &Cell<usize>,
+    tally: &mut Tally,
+) -> Result<(), Failure> {
+    // The batch shrinks before a partition boundary and grows again after it.
+    let mut partition_limit = BATCH_PUTS;
+    while !remaining.is_empty() {
+        let (batch, rest) = remaining.split_at(remaining.len().min(batch_limit.get()).min(partition_limit));
+        tally.line = batch[0].line;
+        let are_locks = try_join_all(batch.iter().map(|entry| is_in_lock_queue(client, entry))).await;
+        let are_locks = are_locks.map_err(Failure::rerunnable)?;
+        let others = batch.iter().zip(&are_locks).filter(|(_, is_lock)| !**is_lock);
+        let success: Vec<v1::Op> = others.filter_map(|(entry, _)| to_put(entry)).collect();
+        let kept = are_locks.iter().filter(|is_lock| **is_lock).count() as u64;
+        let puts = success.len() as u64;
+        let result = match puts {
+            0 => Ok(()),
+            _ => client.txn_by(v1::TxnRequest { success, ..v1::TxnRequest::default() }).await.map(drop),
+        };
+        match result {
+            Ok(()) => {
+                (remaining, partition_limit) = (rest, BATCH_PUTS.min(partition_limit * 2));
+                tally.line = batch[batch.len() - 1].line + 1;
+                tally.written += puts;
+                tally.expired += batch.len() as u64 - puts - kept;
+                tally.kept += kept;
+            }
+            Err(error) if batch.len() > 1 && error.code() == Some(ErrorCode::TxnSpansPartitions) => {
+                partition_limit = batch.len() / 2
+            }
+            // Either the batch exceeds the node's limits, or one of its entries is invalid.
+            Err(error) if batch.len() > 1 && is_invalid_request(&error) => {
+                batch_limit.set(batch_limit.get().min(batch.len() / 2))
+            }
+            Err(error) => return Err(Failure::rerunnable(error)),
+        }
+    }
+    Ok(())
+}
+
 impl BatchWriter<'_> {
-    /// Writes all entries of `input`. Another thread parses the next batch while one is being written.
+    /// Writes all entries of `input`. Another thread parses the next batch while several are being written.
     async fn write_all(
         &mut self,
         input: File,
@@ -217,46 +281,41 @@ impl BatchWriter<'_> {
     ) -> Result<(), Failure> {
         let (sender, mut batches) = mpsc::channel(1);
         let parser = tokio::task::spawn_blocking(move || send_batches(entries(&input, syntax)?, &sender));
-        while let Some(batch) = batches.recv().await {
-            self.write(&batch).await?;
+        let (client, batch_limit) = (self.client, &Cell::new(BATCH_PUTS));
+        let mut writes = FuturesOrdered::new();
+        let start = |entries: Vec<Entry>| async move {
+            let mut tally = Tally::default();
+            let result = write(client, &entries, batch_limit, &mut tally).await;
+            (tally, result)
+        };
+        loop {
+            let next: Option<Batch> = tokio::select! {
+                biased;
+                Some(outcome) = writes.next() => {
+                    self.record(outcome)?;
+                    continue;
+                }
+                next = batches.recv(), if writes.len() < BATCHES_MAX => next,
+            };
+            while next.as_ref().is_none_or(|batch| batch.repeats_key)
+                && let Some(outcome) = writes.next().await
+            {
+                self.record(outcome)?;
+            }
+            let Some(batch) = next else { break };
+            writes.push_back(start(batch.entries));
         }
         parser.await.map_err(|error| Failure::Local(error.to_string()))?.map_err(changed)
     }
 
-    /// Writes entries with distinct keys.
-    async fn write(&mut self, mut remaining: &[Entry]) -> Result<(), Failure> {
-        // The batch shrinks before a partition boundary and grows again after it.
-        let mut partition_limit = BATCH_PUTS;
-        while !remaining.is_empty() {
-            let (batch, rest) = remaining.split_at(remaining.len().min(self.batch_limit).min(partition_limit));
-            self.line = batch[0].line;
-            let are_locks = try_join_all(batch.iter().map(|entry| is_in_lock_queue(self.client, entry))).await;
-            let are_locks = are_locks.map_err(Failure::rerunnable)?;
-            let others = batch.iter().zip(&are_locks).filter(|(_, is_lock)| !**is_lock);
-            let success: Vec<v1::Op> = others.filter_map(|(entry, _)| to_put(entry)).collect();
-            let kept = are_locks.iter().filter(|is_lock| **is_lock).count() as u64;
-            let puts = success.len() as u64;
-            let result = match puts {
-                0 => Ok(()),
-                _ => self.client.txn_by(v1::TxnRequest { success, ..v1::TxnRequest::default() }).await.map(drop),
-            };
-            match result {
-                Ok(()) => {
-                    partition_limit = BATCH_PUTS.min(partition_limit * 2);
-                    self.kept += kept;
-                    (remaining, self.written, self.expired) =
-                        (rest, self.written + puts, self.expired + batch.len() as u64 - puts - kept)
-                }
-                Err(error) if batch.len() > 1 && error.code() == Some(ErrorCode::TxnSpansPartitions) => {
-                    partition_limit = batch.len() / 2
-                }
-                // Either the batch exceeds the node's limits, or one of its entries is invalid.
-                Err(error) if batch.len() > 1 && is_invalid_request(&error) => self.batch_limit = batch.len() / 2,
-                Err(error) => return Err(Failure::rerunnable(error)),
-            }
-        }
-        self.progress.show(&format!("importing: {} of {} keys", self.written, self.total));
-        Ok(())
+    /// Adds the outcome of the oldest batch in flight.
+    fn record(&mut self, (tally, result): (Tally, Result<(), Failure>)) -> Result<(), Failure> {
+        self.done.line = self.done.line.max(tally.line);
+        self.done.written += tally.written;
+        self.done.expired += tally.expired;
+        self.done.kept += tally.kept;
+        self.progress.show(&format!("importing: {} of {} keys", self.done.written, self.total));
+        result
     }
 }
 
@@ -371,30 +430,23 @@ impl Import {
             return Err(validation_error((line, "on_expiry must write to the same partition as the key".into())));
         }
         drop(spans);
-        let mut writer = BatchWriter {
-            client,
-            line: 1,
-            total,
-            batch_limit: BATCH_PUTS,
-            written: 0,
-            expired: 0,
-            kept: 0,
-            progress: Progress::new(),
-        };
+        let done = Tally { line: 1, ..Tally::default() };
+        let mut writer = BatchWriter { client, total, done, progress: Progress::new() };
         if !self.dry_run {
             let changed = |error| input_error(error, "The file changed during the import.");
             if let Err(failure) = until_signal(writer.write_all(input, self.syntax(), changed)).await {
                 writer.progress.show("");
                 output::to_stderr(&format!(
                     "error: the import is incomplete: it stopped at {}. The {} preceding keys were written.\n       \
-                     Fix the cause and run the command again. It will overwrite those keys.\n",
-                    location(writer.line),
-                    writer.written
+                     Fix the cause and run the command again. It will overwrite those keys, and any later ones that \
+                     were written too.\n",
+                    location(writer.done.line),
+                    writer.done.written
                 ));
                 return Err(failure);
             }
         }
-        let BatchWriter { written, expired, kept, .. } = writer;
+        let Tally { written, expired, kept, .. } = writer.done;
         drop(writer);
         if kept > 0 {
             output::to_stderr(&format!(

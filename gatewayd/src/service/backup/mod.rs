@@ -2,6 +2,7 @@
 
 mod etcd;
 mod layout;
+mod order;
 pub mod partitions;
 mod replace;
 
@@ -25,7 +26,9 @@ use mareedb_ipc::wire::stable::restore::{Record, Replacement, RestoreStep};
 use mareedb_ipc::wire::{RandomId, Revision};
 use mareedb_ipc::world::wall_ms;
 use mareedb_planted::planted;
+use order::StepOrder;
 use partitions::{Pins, RecentBackups};
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -76,6 +79,7 @@ pub(crate) struct BackupService {
     /// Whether a restore was in progress at the last check.
     is_restoring: AtomicBool,
     recent_backups: RecentBackups,
+    step_order: StepOrder,
 }
 
 impl BackupService {
@@ -92,6 +96,7 @@ impl BackupService {
             cluster,
             is_restoring: AtomicBool::default(),
             recent_backups: RecentBackups::default(),
+            step_order: StepOrder::default(),
         })
     }
 
@@ -112,7 +117,7 @@ impl BackupService {
                 } else {
                     self.router.check_etcd_key(field, &item.key, item.value.len())?;
                 }
-                let key = crate::text::display_key(&item.key);
+                let key = fmt::from_fn(|out| out.write_str(&crate::text::display_key(&item.key)));
                 self.router.check_value(format_args!("the value of {key} in the backup"), item.value.len() as u64)?;
                 let on_expiry = item.on_expiry.map(|v1::OnExpiry { key, value }| OnExpiry { key, value });
                 let expiry = Expiry { lease: item.lease, due_ms: left_ms, unix_ms: 0, on_expiry };
@@ -230,6 +235,21 @@ impl BackupService {
 
     /// Restores the next batch of records from a backup.
     pub(crate) async fn restore(
+        &self,
+        caller: &Caller,
+        request: v1::RestoreRequest,
+    ) -> Result<v1::RestoreResponse, ApiError> {
+        let has_data = !request.records.is_empty() && request.first != mareedb_api::RESTORE_CHECK;
+        let Some(moment) = request.moment.as_ref().filter(|_| has_data) else {
+            return self.execute_step(caller, request).await;
+        };
+        self.step_order.take_turn(from_bytes(&moment.id, "the backup's id")?, &request).await;
+        // BFT mode does not keep the order in which a node submits commands.
+        let steps_max = if self.router.is_bft() { 1 } else { order::steps_max(&self.router.config) };
+        Ok(v1::RestoreResponse { steps_max, ..self.execute_step(caller, request).await? })
+    }
+
+    async fn execute_step(
         &self,
         caller: &Caller,
         request: v1::RestoreRequest,

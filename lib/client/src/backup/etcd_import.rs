@@ -95,7 +95,7 @@ impl EtcdImport<'_> {
 
     async fn flush(&mut self) -> Result<(), Error> {
         self.batch_bytes = 0;
-        self.upload.send(&std::mem::take(&mut self.batch)).await
+        self.upload.send(std::mem::take(&mut self.batch)).await
     }
 
     /// Returns the totals added so far.

@@ -363,11 +363,12 @@ impl Client {
             let (etcd_records, native_records): (Vec<_>, Vec<_>) = page.records.into_iter().partition(file::is_etcd);
             native.send(&page.partition, native_records).await?;
             if let Some(etcd) = &mut etcd {
-                etcd.send(&etcd_records).await?;
+                etcd.send(etcd_records).await?;
             }
             progress(&moment, counts);
             (reader, next) = reading.await.map_err(io::Error::other)??;
         }
+        native.flush().await?;
         if let Some(etcd) = etcd {
             etcd.finish().await?;
         }

@@ -6,8 +6,13 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use v1::backup_record::Record;
 
-/// The uploads of all partitions in key order, each with whether an earlier run has completed it.
-pub(super) struct Partitions<'a>(Vec<(Upload<'a>, bool)>);
+/// The native half of a restore.
+pub(super) struct Partitions<'a> {
+    /// The uploads of all partitions in key order, each with whether an earlier run has completed it.
+    uploads: Vec<(Upload<'a>, bool)>,
+    /// The only upload that may have steps in flight. This bounds the memory, and leases arrive before their keys.
+    active: usize,
+}
 
 impl<'a> Partitions<'a> {
     /// Resumes the partitions at `boundaries`. Also returns the number of records that they have.
@@ -19,19 +24,19 @@ impl<'a> Partitions<'a> {
             records += progress.records;
             all.push((upload, progress.whole));
         }
-        Ok((Partitions(all), records))
+        Ok((Partitions { uploads: all, active: 0 }, records))
     }
 
     /// Sends the records of a page that was read from the partition that started at `source`.
     pub(super) async fn send(&mut self, source: &[u8], records: Vec<v1::BackupRecord>) -> Result<(), Error> {
-        let index_of = |key: &[u8]| self.0.partition_point(|(upload, _)| upload.start[..] <= *key) - 1;
+        let index_of = |key: &[u8]| self.uploads.partition_point(|(upload, _)| upload.start[..] <= *key) - 1;
         let mut batches: BTreeMap<usize, Vec<_>> = BTreeMap::new();
         for record in records {
             let index = match &record.record {
                 Some(Record::Item(item)) => index_of(&item.key),
                 Some(Record::IdempotencyKey(_)) => index_of(source),
                 Some(Record::Retained(_)) => {
-                    (1..self.0.len()).for_each(|index| batches.entry(index).or_default().push(record.clone()));
+                    (1..self.uploads.len()).for_each(|index| batches.entry(index).or_default().push(record.clone()));
                     0
                 }
                 _ => 0,
@@ -39,16 +44,26 @@ impl<'a> Partitions<'a> {
             batches.entry(index).or_default().push(record);
         }
         for (index, batch) in batches {
-            if let (upload, false) = &mut self.0[index] {
-                upload.send(&batch).await?;
+            if index != self.active {
+                self.flush().await?;
+                self.active = index;
+            }
+            if let (upload, false) = &mut self.uploads[index] {
+                upload.send(batch).await?;
             }
         }
         Ok(())
     }
 
-    /// Completes all partitions. The first comes last, so its state is that of the whole restore.
+    /// Waits until the cluster has all records that were sent.
+    pub(super) async fn flush(&mut self) -> Result<(), Error> {
+        self.uploads[self.active].0.flush().await
+    }
+
+    /// Completes all partitions after a [`Partitions::flush`]. The first comes last, so its state is that of the whole
+    /// restore.
     pub(super) async fn finish(self) -> Result<(), Error> {
-        for (upload, is_complete) in self.0.into_iter().rev() {
+        for (upload, is_complete) in self.uploads.into_iter().rev() {
             if !is_complete {
                 upload.finish().await?;
             }

@@ -1,9 +1,14 @@
 //! Sends the records of one key space to a cluster, as the steps of a restore.
+//!
+//! Several steps are in flight at a time, as far as the cluster allows it. The cluster applies a step only directly
+//! after its predecessor, and skips the records that it has, so a step that has failed can always be sent again.
 
 use crate::connection::random;
 use crate::{ApiError, Connection, Error, ErrorCode, Repeat, call, v1};
 use bytes::Bytes;
+use std::collections::VecDeque;
 use std::time::Duration;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use v1::restore_request::Target;
 
@@ -20,6 +25,22 @@ pub(super) fn new_id() -> Result<Bytes, Error> {
 const PENDING_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time for which that may make no progress.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum number of steps in flight, whatever the cluster allows. It bounds the client's memory.
+const STEPS_MAX: usize = 8;
+
+/// A step in flight, which is cancelled on drop.
+struct Step {
+    /// The number of its first record.
+    first: u64,
+    records: Vec<v1::BackupRecord>,
+    response: JoinHandle<Result<v1::RestoreResponse, Error>>,
+}
+
+impl Drop for Step {
+    fn drop(&mut self) {
+        self.response.abort();
+    }
+}
 
 /// The restore of one key space, or of one partition.
 pub(super) struct Upload<'a> {
@@ -38,6 +59,9 @@ pub(super) struct Upload<'a> {
     restored: u64,
     /// Maximum number of records per step.
     batch_size: usize,
+    in_flight: VecDeque<Step>,
+    /// Maximum number of steps in flight. It is `None` until the cluster has stated it.
+    steps_max: Option<usize>,
 }
 
 impl<'a> Upload<'a> {
@@ -54,6 +78,8 @@ impl<'a> Upload<'a> {
             offered: 0,
             restored: 0,
             batch_size: usize::MAX,
+            in_flight: VecDeque::new(),
+            steps_max: None,
         }
     }
 
@@ -82,14 +108,18 @@ impl<'a> Upload<'a> {
         self.execute(policy, v1::RestoreRequest { first, records, last, ..Default::default() }).await
     }
 
-    /// Completes a request with the fields that all steps share, and repeats it until it is done.
-    async fn execute(&self, policy: Bytes, request: v1::RestoreRequest) -> Result<v1::RestoreResponse, Error> {
+    /// Completes a request with the fields that all steps share.
+    fn complete(&self, policy: Bytes, request: v1::RestoreRequest) -> v1::RestoreRequest {
         let has_data = !request.records.is_empty() && request.first != mareedb_api::RESTORE_CHECK;
         let partitions = if has_data { Vec::new() } else { self.layout.clone() };
         let moment = Some(v1::BackupMoment { policy, partitions, ..self.moment.clone() });
         let (target, partition) = (self.target.into(), self.start.clone());
-        let request =
-            v1::RestoreRequest { moment, target, partition, replace: self.replaces, awaits_deletion: true, ..request };
+        v1::RestoreRequest { moment, target, partition, replace: self.replaces, awaits_deletion: true, ..request }
+    }
+
+    /// Completes a request, and repeats it until it is done.
+    async fn execute(&self, policy: Bytes, request: v1::RestoreRequest) -> Result<v1::RestoreResponse, Error> {
+        let request = self.complete(policy, request);
         let (mut pending, mut since) = (0, Instant::now());
         while since.elapsed() < PENDING_TIMEOUT {
             let response = call!(self.connection, Repeat::Harmless, backups.restore(request)).await?;
@@ -150,11 +180,56 @@ impl<'a> Upload<'a> {
         Ok(response)
     }
 
-    /// Sends the next records, except those that the cluster already has.
-    pub(super) async fn send(&mut self, records: &[v1::BackupRecord]) -> Result<(), Error> {
+    /// Sends the next records, except those that the cluster already has. They may still be in flight afterwards, and
+    /// a later call then reports their failure.
+    pub(super) async fn send(&mut self, records: Vec<v1::BackupRecord>) -> Result<(), Error> {
+        let (first, steps_max) = (self.offered, self.steps_max.unwrap_or(1));
         self.offered += records.len() as u64;
-        while self.restored < self.offered {
-            let missing = usize::try_from(self.offered - self.restored).unwrap_or(usize::MAX);
+        if records.is_empty() {
+            return Ok(());
+        }
+        if steps_max == 1 || first < self.restored || records.len() > self.batch_size {
+            self.flush().await?;
+            return self.send_and_wait(first, &records).await;
+        }
+        let request = v1::RestoreRequest { first, records: records.clone(), ..Default::default() };
+        let (request, connection) = (self.complete(Bytes::new(), request), self.connection.clone());
+        let response = tokio::spawn(async move { call!(connection, Repeat::Harmless, backups.restore(request)).await });
+        self.in_flight.push_back(Step { first, records, response });
+        self.settle(steps_max - 1).await
+    }
+
+    /// Waits until the cluster has all records that were sent.
+    pub(super) async fn flush(&mut self) -> Result<(), Error> {
+        self.settle(0).await
+    }
+
+    /// Waits until at most `left` steps are in flight, and repeats those that have failed.
+    async fn settle(&mut self, mut left: usize) -> Result<(), Error> {
+        while self.in_flight.len() > left
+            && let Some(mut step) = self.in_flight.pop_front()
+        {
+            match (&mut step.response).await.map_err(|error| Error::Other(error.to_string()))? {
+                Ok(response) => self.on_restored(step.first + step.records.len() as u64, &response),
+                Err(error) => {
+                    // Concurrent steps share the bandwidth, so they can time out where a single one does not.
+                    if !matches!(error.code(), Some(ErrorCode::BadRequest | ErrorCode::ValueTooLarge)) {
+                        self.steps_max = Some(1);
+                    }
+                    // The later steps fail too, and so would each new one until they have been repeated.
+                    left = 0;
+                    self.send_and_wait(step.first, &step.records).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the records from number `first` on that the cluster lacks, one step at a time. It has all earlier ones.
+    async fn send_and_wait(&mut self, first: u64, records: &[v1::BackupRecord]) -> Result<(), Error> {
+        let end = first + records.len() as u64;
+        while self.restored < end {
+            let missing = usize::try_from(end - self.restored).unwrap_or(usize::MAX);
             let missing = &records[records.len().saturating_sub(missing)..];
             let batch = &missing[..missing.len().min(self.batch_size)];
             match self.step(Bytes::new(), self.restored, batch.to_vec(), false).await {
@@ -162,10 +237,16 @@ impl<'a> Upload<'a> {
                 Err(error) if error.code() == Some(ErrorCode::ValueTooLarge) && batch.len() > 1 => {
                     self.batch_size = batch.len() / 2
                 }
-                response => self.restored = response?.records.max(self.restored + batch.len() as u64),
+                response => self.on_restored(self.restored + batch.len() as u64, &response?),
             }
         }
         Ok(())
+    }
+
+    /// Records the success of a step whose records end before number `end`.
+    fn on_restored(&mut self, end: u64, response: &v1::RestoreResponse) {
+        self.restored = self.restored.max(end).max(response.records);
+        self.steps_max.get_or_insert((response.steps_max as usize).clamp(1, STEPS_MAX));
     }
 
     /// Sends the next updates of an import, and returns its totals.
@@ -195,7 +276,8 @@ impl<'a> Upload<'a> {
     }
 
     /// Works like [`Upload::finish`] for an import, and names the keys that its last revision has changed.
-    pub(super) async fn finish_after(self, last_keys: Option<Vec<Bytes>>) -> Result<u64, Error> {
+    pub(super) async fn finish_after(mut self, last_keys: Option<Vec<Bytes>>) -> Result<u64, Error> {
+        self.flush().await?;
         let last_keys = last_keys.map(|keys| v1::EtcdRevisionKeys { keys });
         let request = v1::RestoreRequest { first: self.restored, last: true, last_keys, ..Default::default() };
         let finished = self.execute(Bytes::new(), request).await?;

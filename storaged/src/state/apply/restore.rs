@@ -21,6 +21,7 @@ use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, PARTITION_LEVE
 use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
 use mareedb_planted::planted;
 use std::collections::BTreeSet;
+use std::ops::Bound;
 
 /// Margin by which new revisions start ahead of the clocks of both the old and the new cluster, since either may be
 /// wrong.
@@ -237,11 +238,28 @@ pub(super) fn invalid_etcd_record(state: &StateRecord, record: &Record, revision
     }
 }
 
+/// Returns whether the keys of a step ascend through a range that has no keys yet, as those of a backup do. One scan
+/// then replaces a lookup for each key.
+fn fills_empty_range(batch: &Batch, records: &[Record]) -> Result<bool, StoreError> {
+    let mut new_keys = records.iter().filter_map(|record| match record {
+        Record::Item(item) => Some(&item.key[..]),
+        _ => None,
+    });
+    let is_valid = |key: &[u8]| validation::invalid_sizes_in(&batch.state, key.len(), 0).is_none();
+    let is_ascending = new_keys.clone().is_sorted_by(|a, b| a < b);
+    match (new_keys.next(), new_keys.next_back()) {
+        (Some(first), Some(last)) if is_ascending && is_valid(first) && is_valid(last) => {
+            Ok(batch.range(keys::current(first), Bound::Included(keys::current(last)), 1)?.is_empty())
+        }
+        _ => Ok(false),
+    }
+}
+
 /// Checks all records of a step before any is added.
 fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyContext) -> Result<(), Abort> {
     let (mut keys, mut leases, mut bytes) = (BTreeSet::new(), BTreeSet::new(), batch.state.data_bytes);
     let mut prefixes: Vec<&[u8]> = batch.state.extension.retained.iter().map(|it| &it.prefix[..]).collect();
-    let is_etcd = batch.state.etcd.is_some();
+    let (is_etcd, are_keys_new) = (batch.state.etcd.is_some(), fills_empty_range(batch, records)?);
     for record in records {
         let reason = match record {
             _ if is_etcd && !fits_etcd(record) => Some("a record that the etcd key space cannot contain".into()),
@@ -254,6 +272,7 @@ fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyCont
                 bytes += write::size(&item.key, Some(&item.value));
                 match invalid_item(&batch.state, item, above, has_lease) {
                     None if !context.range.contains(&item.key) => Some("a key of another partition".into()),
+                    None if are_keys_new => None,
                     None if !keys.insert(&item.key) || batch.get(&keys::current(&item.key))?.is_some() => {
                         Some("a key that is there twice".into())
                     }

@@ -45,7 +45,7 @@ enum Command {
     Overload(mareedb_bench::overload::Args),
     /// Add, drain and remove nodes under constant load, and report stalls, latency and a new node's sync speed.
     Members(mareedb_bench::members::Args),
-    /// Measure the idle cost of partitions, scaling with more leaders, and the client impact of partition changes.
+    /// Measure the idle cost of partitions, scaling with more leaders, partition changes, and transactions across them.
     Partitions(mareedb_bench::partitions::Args),
     /// Freeze the leader's file system and compare the write outage with etcd. Requires root.
     Stall(mareedb_bench::stall::Args),

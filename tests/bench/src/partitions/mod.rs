@@ -1,10 +1,11 @@
-//! `maree-db-bench partitions`: measures the idle cost of partitions, scaling with more leaders, and the client impact
-//! of partition changes.
+//! `maree-db-bench partitions`: measures the idle cost of partitions, scaling with more leaders, the client impact of
+//! partition changes, and transactions across partitions.
 
 mod changes;
 mod checked_load;
 mod idle;
 mod leaders;
+mod transfers;
 
 use crate::output::to_text;
 use mareedb_api::v1::PartitionStatus;
@@ -39,6 +40,8 @@ enum Measurement {
     /// Split and spread partitions, then add, drain, remove and kill nodes under a verified load. Runs six nodes in
     /// network namespaces and requires root.
     Changes(changes::Args),
+    /// Compare the throughput of transactions across partitions with that of transactions within one.
+    Transfers(transfers::Args),
 }
 
 /// Runs the selected benchmark and prints the results.
@@ -51,6 +54,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
         Measurement::Idle(args) => idle::run(args, &dir).await,
         Measurement::Leaders(args) => leaders::run(args, &dir).await,
         Measurement::Changes(args) => changes::run(args, &dir).await,
+        Measurement::Transfers(args) => Box::pin(transfers::run(args, &dir)).await,
     }
 }
 

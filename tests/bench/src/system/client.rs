@@ -252,6 +252,11 @@ impl Client {
         }
     }
 
+    /// Runs a transaction of the native API, and returns its response.
+    pub(crate) async fn transact(&mut self, request: v1::TxnRequest) -> Result<v1::TxnResponse, String> {
+        self.fetch("/mareedb.v1.Kv/Txn", request).await
+    }
+
     async fn maree_txn(&mut self, request: v1::TxnRequest) -> Result<(), String> {
         if let Connection::Rust(client) = &self.connection {
             return discard_response(client.txn_by(request).await);

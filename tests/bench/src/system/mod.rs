@@ -15,6 +15,7 @@ mod workload;
 pub(crate) use client::check_status;
 pub use client::{Api, Client, GrpcClient};
 pub use servers::{Plan, Process, Servers, Stop, check_installed};
+pub(crate) use workload::Random;
 pub use workload::{Operation, QUEUE, Stats, Workload, connect, connect_to, fill, key, measure, measure_with};
 
 use clap::builder::RangedU64ValueParser;

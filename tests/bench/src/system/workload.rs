@@ -143,9 +143,13 @@ impl fmt::Display for Stats {
 }
 
 /// A deterministic per-client random number generator (xorshift64*).
-struct Random(u64);
+pub(crate) struct Random(u64);
 impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
+    pub(crate) fn of_client(number: u64) -> Random {
+        Random(number * 0x9E37_79B9 + 0x1234_5677)
+    }
+
+    pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
         self.0 ^= self.0 >> 27;
@@ -271,7 +275,7 @@ async fn run_client(
     start: Instant,
     end: Instant,
 ) -> (Client, ClientStats) {
-    let mut random = Random(number as u64 * 0x9E37_79B9 + 0x1234_5677);
+    let mut random = Random::of_client(number as u64);
     let value = Bytes::from(vec![b'v'; workload.value_bytes]);
     let mut stats = ClientStats { latencies: histogram(), errors: 0, last_error: None };
     let mut owned = OwnedKeys::default();

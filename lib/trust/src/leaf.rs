@@ -2,6 +2,7 @@
 
 use crate::hash::{Hash, LEAF_PREFIX, sha256};
 use crate::merkle::Frontier;
+use std::collections::BTreeSet;
 
 /// The format version, which is the first byte of a leaf.
 const VERSION: u8 = 1;
@@ -99,6 +100,15 @@ impl Write<'_> {
         header[2..].copy_from_slice(&len.to_be_bytes());
         header
     }
+}
+
+/// The key of the *marker*, a further write in each leaf of a transaction that writes to several partitions. No client
+/// can write an empty key.
+pub const MARKER_KEY: &[u8] = b"";
+
+/// Returns the value of the marker, which lists the groups of all partitions that the transaction writes to.
+pub fn marker(groups: impl IntoIterator<Item = u32>) -> Vec<u8> {
+    BTreeSet::from_iter(groups).into_iter().flat_map(u32::to_be_bytes).collect()
 }
 
 /// Returns the Merkle root of `writes`, sorted by key.

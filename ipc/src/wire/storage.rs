@@ -10,8 +10,9 @@
 use super::stable::forwarded::{ReadError, ReadRequest, ReadResponse};
 use super::stable::log::{KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
 use super::stable::tamperlock::Head;
+use super::stable::two_phase::{Decision, OpenHold};
 use super::tamperlock::{ChainError, ChainQuery, ChainQueryResponse, ChainStatus, IntegrityChange};
-use super::{GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Vote};
+use super::{GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Revision, Vote};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -264,6 +265,16 @@ pub enum StorageRequest {
         /// The total size of keys and values after which the scan stops.
         bytes: u64,
     },
+    /// Returns a page of the decisions that the meta group has not seen delivered, ordered by partition and revision.
+    Decisions {
+        /// The partition and revision of the last decision on the previous page.
+        after: Option<(GroupId, Revision)>,
+    },
+    /// Returns the holds of a partition, up to a limit, with the earliest deadline first.
+    Holds {
+        /// The partition.
+        group: GroupId,
+    },
 }
 
 /// A message from storaged to consensusd.
@@ -337,6 +348,8 @@ pub enum StorageResponse {
         /// The index and encoded [`super::stable::command::Outcome`] of each normal entry from `results_from` on, in
         /// ascending order.
         outcomes: Vec<(u64, Bytes)>,
+        /// The group's holds, as of the last entry that storaged has applied.
+        holds: HoldStatus,
     },
     /// The response to `ReadLog`.
     Log {
@@ -380,4 +393,24 @@ pub enum StorageResponse {
     /// The response to `Measure`: the number of bytes scanned, and the shortest key that sorts after the scanned keys
     /// but not after the next key. This is `None` if no key remains.
     Measured(Option<(u64, Bytes)>),
+    /// The response to `Decisions`.
+    Decisions {
+        /// The index of the last entry that the meta group had applied.
+        applied: u64,
+        /// The decisions with their partitions. There are none after the last page.
+        decisions: Vec<(GroupId, Decision)>,
+    },
+    /// The response to `Holds`.
+    Holds(Vec<OpenHold>),
+}
+
+/// A summary of the parts of transactions that a partition holds (ADR 70).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HoldStatus {
+    /// The group's revision clock.
+    pub clock: Revision,
+    /// The number of holds.
+    pub count: u64,
+    /// The earliest deadline of a hold. An entry that moves the clock above a deadline drops that hold.
+    pub earliest_deadline: Option<Revision>,
 }

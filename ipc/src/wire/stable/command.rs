@@ -9,6 +9,7 @@ pub use super::item::Item;
 
 use super::partition::Split;
 use super::ticket::Ticket;
+use super::two_phase::{Commit, Decision, Held, Hold, Round, TxnId};
 pub use super::txn::{Compare, CompareOp, CompareTarget, Move, Op, OpResult, Order, Take, Txn, TxnResult};
 use crate::wire::{GroupId, NodeId, RandomId, Revision, WireError, decode_first, decode_record, encode_into};
 use bytes::Bytes;
@@ -142,6 +143,24 @@ pub enum Command {
         /// The highest revision that the gateway has seen.
         after: Revision,
     },
+    /// Holds a partition's part of a transaction across partitions. This and all later variants require level 5.
+    Hold(Box<Hold>),
+    /// Drops the hold of a transaction that cannot commit. It does nothing if there is none.
+    Release {
+        /// The transaction.
+        id: TxnId,
+    },
+    /// Commits a transaction. The meta leader does not log this command, but adds it to a [`Command::Round`].
+    Commit(Box<Commit>),
+    /// Decides transactions in the meta group. The outcome is [`Outcome::Round`].
+    Round(Box<Round>),
+    /// Applies a held part at its transaction's revision, and moves the clock there. The entry has no ticket.
+    Finish {
+        /// The decision.
+        decision: Box<Decision>,
+        /// The revision of this partition's previous decision, which its clock must have reached, or 0.
+        after: Revision,
+    },
 }
 
 /// A client's signature of a write (docs/formats/bft.md).
@@ -186,9 +205,16 @@ pub const WATCH_LEVEL: u32 = 3;
 
 /// Number of [`Command`] variants in this version. A command added by a newer version starts with a tag of at least
 /// this value.
-const COMMAND_COUNT: u32 = 14;
+const COMMAND_COUNT: u32 = 19;
 /// The variant tag of [`Command::BeginSplit`].
 const BEGIN_SPLIT: u8 = 9;
+/// The variant tag of [`Command::Commit`].
+const COMMIT: u8 = 16;
+
+/// Decodes a command without a stamp if it is a [`Command::Commit`], and no other.
+pub fn as_commit(command: &[u8]) -> Option<Commit> {
+    crate::wire::decode(command.strip_prefix(&[COMMIT])?).ok()
+}
 
 /// Returns the ticket and the encoded command of a log entry's payload.
 pub fn after_stamp(payload: &[u8]) -> (Option<Ticket>, &[u8]) {
@@ -324,6 +350,23 @@ pub enum Outcome {
         /// The revision that the next ticket must exceed.
         above: Revision,
     },
+    /// A transaction across partitions holds something that the command needs. Nothing was applied, and the command may
+    /// be repeated with a new sequence number. This and all later variants require level 5.
+    Blocked {
+        /// The first contended key, or empty if the command waits for something else, such as a lease.
+        key: Bytes,
+    },
+    /// A [`Command::Hold`] was applied.
+    Held(Box<Held>),
+    /// The transaction has committed.
+    Committed {
+        /// Its revision.
+        revision: Revision,
+    },
+    /// The transaction has missed the deadline of a hold, and can no longer commit.
+    Aborted,
+    /// The encoded outcome of each commit of a [`Command::Round`].
+    Round(Vec<Bytes>),
 }
 
 /// The variant tag of [`Outcome::NeedsTicket`].
@@ -362,7 +405,7 @@ impl Stamp {
 
     /// Prepends the stamp and an optional ticket to an encoded command.
     pub fn prepend_with(self, ticket: Option<Ticket>, command: &[u8]) -> Bytes {
-        let mut out = Vec::with_capacity(STAMP_BYTES + ticket.map_or(0, |_| Ticket::BYTES) + command.len());
+        let mut out = Vec::with_capacity(STAMP_BYTES + ticket.map_or(0, Ticket::bytes) + command.len());
         out.extend_from_slice(&self.revision.0.to_le_bytes());
         out.extend_from_slice(&self.elapsed_ms.to_le_bytes());
         out.extend(ticket.into_iter().flat_map(Ticket::encode));
@@ -408,13 +451,23 @@ mod tests {
 
     #[test]
     fn a_ticket_stands_between_the_stamp_and_the_command() {
-        let (stamp, ticket) = (Stamp::at(Revision(1)), Ticket { revision: Revision(0x4000), term: 3 });
+        let (stamp, ticket) =
+            (Stamp::at(Revision(1)), Ticket { revision: Revision(0x4000), term: 3, after: Revision(0) });
         let command = Command::EndSplit { child: GroupId(2) };
         let payload = stamp.prepend_with(Some(ticket), &encode_command(&command));
         assert_eq!(payload[STAMP_BYTES..], crate::testing::hex("7f 0040000000000000 0300000000000000 0a 02"));
         assert_eq!((after_stamp(&payload).0, unstamp(&payload).unwrap()), (Some(ticket), (stamp, command)));
         assert!(ends_split(&payload) && !is_from_newer_version(&payload));
         assert!((0..payload.len()).all(|len| unstamp(&payload.slice(..len)).is_err()));
+    }
+
+    #[test]
+    fn a_ticket_names_its_last_decision_only_if_there_is_one() {
+        let ticket = Ticket { revision: Revision(0x4000), term: 3, after: Revision(5) };
+        let payload = Stamp::at(Revision(1)).prepend_with(Some(ticket), &encode_command(&Command::Tick));
+        let expected = "7e 0040000000000000 0300000000000000 0500000000000000 02";
+        assert_eq!(payload[STAMP_BYTES..], crate::testing::hex(expected));
+        assert_eq!(after_stamp(&payload), (Some(ticket), &[2][..]));
     }
 
     #[test]

@@ -154,6 +154,10 @@ pub enum ReadError {
         /// Maximum number of bytes that can be sorted.
         bytes: u64,
     },
+    /// A transaction across partitions may have written one of the keys, so the read needs a closed revision. Only a
+    /// read of the latest revision with a `min_index` gets this error. Since level 5.
+    #[error("a transaction across partitions holds the key")]
+    Held,
 }
 
 /// An error from a proposal or a read index request.

@@ -21,4 +21,5 @@ pub mod restore;
 pub mod shared_lease;
 pub mod tamperlock;
 pub mod ticket;
+pub mod two_phase;
 mod txn;

@@ -297,9 +297,15 @@ impl Txn {
     /// Returns whether `range` contains every key that the transaction reads or writes. A partial range deletion only
     /// has to start inside it, because it stops at the boundary and reports where to continue.
     pub fn is_within(&self, range: &KeyRange) -> bool {
+        let writes_outside_later =
+            |op: &Op| matches!(op, Op::PutExpiring { on_expiry: Some(put), .. } if !range.contains(&put.key));
+        self.has_keys_within(range) && !self.ops().any(writes_outside_later)
+    }
+
+    /// Like [`Txn::is_within`], but the targets of `on_expiry` puts may lie anywhere, as they may from level 5 on.
+    pub fn has_keys_within(&self, range: &KeyRange) -> bool {
         let is_inside = |op: &Op| match (op, op.keys()) {
             (_, None) => true,
-            (Op::PutExpiring { key, on_expiry: Some(put), .. }, _) => range.contains(key) && range.contains(&put.key),
             (_, Some((key, None))) | (Op::DeleteRange { in_parts: true, .. }, Some((key, _))) => range.contains(key),
             (Op::Take(take), _) if take.to.as_ref().is_some_and(|to| !range.has_prefix(&to.prefix)) => false,
             (_, Some((start, Some(end)))) => range.covers(start, end),
@@ -396,6 +402,12 @@ pub enum OpResult {
         leases: Vec<(u64, Revision)>,
         /// Whether keys remain, so that the step must be repeated.
         more: bool,
+    },
+    /// A result of `ExpireDue`, [`LeaseStep::Close`] and [`LeaseStep::End`]. The caller expires these keys in
+    /// transactions across partitions, and then repeats the operation. Since level 5.
+    ExpiresElsewhere {
+        /// Keys that are due, and whose `on_expiry` put writes a key of another partition.
+        items: Vec<Item>,
     },
 }
 

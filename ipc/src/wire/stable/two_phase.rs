@@ -1,0 +1,192 @@
+//! The two-phase commit of transactions across partitions (ADR 70). Since level 5.
+//!
+//! A coordinator sends a [`Hold`] to each participant, and then a [`Commit`] to the meta group. The meta leader logs the
+//! commits in a [`Round`]. Each participant's leader receives a [`Decision`] with its next ticket, and logs it.
+
+use super::command::{IdempotencyKey, Item, OpResult, Outcome, SessionRef, Txn, TxnResult};
+use crate::wire::{GroupId, RandomId, Revision};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// Maximum number of partitions that one transaction spans.
+pub const PARTICIPANTS_MAX: usize = 64;
+/// Maximum number of commits in a round.
+pub const ROUND_COMMITS_MAX: usize = 4_096;
+/// The distance from a hold's revision to its deadline, in milliseconds of revisions.
+pub const HOLD_MS: u64 = 1_000;
+/// Maximum encoded size of [`Commit::result`]. A larger result goes into [`Hold::result`].
+pub const COMMIT_RESULT_BYTES_MAX: usize = 1_024;
+/// The placeholder for the revision of a transaction that has not committed yet. See [`TxnResult::resolve`].
+pub const PENDING: Revision = Revision(u64::MAX);
+
+/// Identifies one attempt of a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TxnId(pub RandomId);
+
+impl fmt::Display for TxnId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// Stores one partition's part of a transaction, and holds the keys, ranges and leases that it uses.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hold {
+    /// Exactly-once identity of the command.
+    pub origin: SessionRef,
+    /// The transaction.
+    pub id: TxnId,
+    /// The comparisons and operations whose keys lie in this partition.
+    pub part: Txn,
+    /// The user, or empty if there is none.
+    pub by: String,
+    /// The client's idempotency key. Only the home gets it.
+    pub idempotency: Option<IdempotencyKey>,
+    /// The result to store with the idempotency key, if it is too large for the [`Commit`].
+    pub result: Option<TxnResult>,
+    /// Whether this replaces the part of an existing hold. The keys of both parts are then held until a new deadline.
+    pub replaces: bool,
+    /// Whether the keys that the part only reads are held as if it wrote them.
+    pub exclusive: bool,
+    /// Whether the coordinator repeats this command until it succeeds. New readers of a contended key then wait too.
+    pub waits: bool,
+    /// Whether watches report the part's writes as caused by expiry.
+    pub is_expiry: bool,
+}
+
+/// The outcome of a successful [`Hold`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Held {
+    /// The highest revision at which the transaction may commit.
+    pub deadline: Revision,
+    /// Whether the part's own comparisons hold.
+    pub succeeded: bool,
+    /// The result of the part's `success` operations.
+    pub success: Branch,
+    /// The result of the part's `failure` operations.
+    pub failure: Branch,
+}
+
+/// The result that a branch of a part will have if the transaction commits with it. Only a branch that is
+/// [`Branch::Done`] or [`Branch::Omitted`] may be committed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Branch {
+    /// One result for each operation. The versions that the branch writes have the revision [`PENDING`].
+    Done(Vec<OpResult>),
+    /// The results of both branches do not fit into one outcome. A further hold with this branch alone returns them.
+    Omitted,
+    /// The part's own comparisons rule this branch out.
+    Impossible,
+    /// See [`Outcome::QuotaExceeded`].
+    QuotaExceeded,
+    /// See [`Outcome::LeaseUnknown`].
+    LeaseUnknown(u64),
+    /// See [`Outcome::Invalid`].
+    Invalid(String),
+}
+
+impl Branch {
+    /// Returns the outcome of a transaction that takes this branch, if the branch rejects it.
+    pub fn rejection(&self) -> Option<Outcome> {
+        match self {
+            Branch::Done(_) | Branch::Omitted | Branch::Impossible => None,
+            Branch::QuotaExceeded => Some(Outcome::QuotaExceeded),
+            Branch::LeaseUnknown(lease) => Some(Outcome::LeaseUnknown { lease: *lease }),
+            Branch::Invalid(message) => Some(Outcome::Invalid { message: message.clone() }),
+        }
+    }
+}
+
+/// Asks the meta group to commit a transaction whose parts are all held.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Commit {
+    /// Exactly-once identity of the command, in a session of the meta group.
+    pub origin: SessionRef,
+    /// The transaction.
+    pub id: TxnId,
+    /// Whether the `success` branch applies.
+    pub succeeded: bool,
+    /// The partitions that hold a part, starting with the home.
+    pub participants: Vec<GroupId>,
+    /// The participants in which the branch changes a key, in ascending order.
+    pub writers: Vec<GroupId>,
+    /// The earliest deadline of the holds.
+    pub deadline: Revision,
+    /// The result that the home stores with the idempotency key, unless its hold has one.
+    pub result: Option<TxnResult>,
+}
+
+impl Commit {
+    /// Returns the decision for each participant, once the transaction has committed at `revision`.
+    pub fn decisions(&self, revision: Revision) -> impl Iterator<Item = (GroupId, Decision)> + '_ {
+        self.participants.iter().enumerate().map(move |(number, group)| {
+            let result = if number == 0 { self.result.clone() } else { None };
+            let writers = self.writers.clone();
+            (*group, Decision { revision, id: self.id, succeeded: self.succeeded, writers, result })
+        })
+    }
+}
+
+/// The entry in which the meta group decides transactions. It is stamped with the round's ticket.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Round {
+    /// The transactions. [`revision_in_round`] returns the revision of each.
+    pub commits: Vec<Commit>,
+    /// Partitions with a clock that they have applied. Their decisions up to that revision are deleted.
+    pub delivered: Vec<(GroupId, Revision)>,
+}
+
+/// Returns the revision of the commit at the zero-based `position` of a round.
+pub fn revision_in_round(ticket: Revision, position: usize) -> Revision {
+    Revision(ticket.0.saturating_add(position as u64 + 1))
+}
+
+/// Tells one participant that a transaction has committed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Decision {
+    /// The transaction's revision.
+    pub revision: Revision,
+    /// The transaction.
+    pub id: TxnId,
+    /// Whether the `success` branch applies.
+    pub succeeded: bool,
+    /// See [`Commit::writers`].
+    pub writers: Vec<GroupId>,
+    /// See [`Commit::result`]. Only the home gets it.
+    pub result: Option<TxnResult>,
+}
+
+/// A hold, as the status and a recovery describe it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenHold {
+    /// The transaction.
+    pub id: TxnId,
+    /// The highest revision at which the transaction may commit.
+    pub deadline: Revision,
+    /// The first key that is held, or empty if there is none.
+    pub first_key: Bytes,
+}
+
+impl TxnResult {
+    /// Replaces [`PENDING`] with the revision at which the transaction has committed.
+    pub fn resolve(&mut self, revision: Revision) {
+        let resolve = |at: &mut Revision| {
+            if *at == PENDING {
+                *at = revision;
+            }
+        };
+        resolve(&mut self.revision);
+        for result in &mut self.results {
+            let items: &mut [Item] = match result {
+                OpResult::Get { item } | OpResult::Take { item, .. } => item.as_mut_slice(),
+                OpResult::Range { items, .. } => items,
+                _ => continue,
+            };
+            for item in items {
+                resolve(&mut item.create_revision);
+                resolve(&mut item.mod_revision);
+            }
+        }
+    }
+}

@@ -2,7 +2,6 @@
 
 use crate::hash::{Hash, LEAF_PREFIX, sha256};
 use crate::merkle::Frontier;
-use std::collections::BTreeSet;
 
 /// The format version, which is the first byte of a leaf.
 const VERSION: u8 = 1;
@@ -106,9 +105,9 @@ impl Write<'_> {
 /// can write an empty key.
 pub const MARKER_KEY: &[u8] = b"";
 
-/// Returns the value of the marker, which lists the groups of all partitions that the transaction writes to.
-pub fn marker(groups: impl IntoIterator<Item = u32>) -> Vec<u8> {
-    BTreeSet::from_iter(groups).into_iter().flat_map(u32::to_be_bytes).collect()
+/// Returns the value of the marker of a transaction that writes to this many partitions.
+pub fn marker(partitions: u32) -> [u8; 4] {
+    partitions.to_be_bytes()
 }
 
 /// Returns the Merkle root of `writes`, sorted by key.

@@ -40,7 +40,7 @@ pub struct RoundResult {
     /// Number of operations that were checked.
     pub checked: u64,
     /// Number of items checked for the [programs](crate::programs): `events`, `locks` (lock acquisitions and key
-    /// expirations), `backups` (during the faults) and `final-backups` (after healing).
+    /// expirations), `backups` (during the faults), `final-backups` (after healing) and `watched-transfers`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub programs: BTreeMap<String, u64>,
     /// Number of objects for which a checker was inconclusive.

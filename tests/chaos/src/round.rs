@@ -108,7 +108,8 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         !old_release.is_some_and(Release::is_first),
     );
     if cluster.has_partitions && old_release.is_none_or(Release::has_partitions_and_etcd) {
-        for boundary in workload.initial_boundaries(plan.load) {
+        // Transactions cannot cross a boundary until an upgrade is finalized.
+        for boundary in workload.initial_boundaries(plan.load, old_release.is_none()) {
             inject::split_at(cluster, &boundary).await?;
         }
     }

@@ -7,6 +7,7 @@ use mareedb_chaos::cluster::{Setup, TestCluster};
 use mareedb_chaos::fault::parse_list;
 use mareedb_chaos::round::{Plan, Round, run};
 use mareedb_chaos::workload::PlantedFault;
+use mareedb_history::{Call, Outcome};
 use mareedb_testbed::disk::Disk;
 use mareedb_testbed::net::Network;
 use mareedb_testbed::tls::Protection;
@@ -117,7 +118,15 @@ async fn invariants_hold_during_splits_and_moves_and_a_stale_scan_is_detected() 
     let rounds = rounds_on(|setup| Setup { nodes: 4, has_partitions: true, ..setup }, |_| (), &plans).await;
     assert!(rounds[0].findings.is_empty(), "{:#?}", rounds[0].findings);
     assert!(rounds[0].line.faults.contains_key("partition-split"), "{:?}", rounds[0].line);
-    assert!(["events", "final-backups"].iter().all(|kind| rounds[0].line.programs[*kind] > 0), "{:?}", rounds[0].line);
+    let kinds = ["events", "final-backups", "watched-transfers"];
+    assert!(kinds.iter().all(|kind| rounds[0].line.programs[*kind] > 0), "{:?}", rounds[0].line);
+    // Transactions across a boundary would also keep the total if they were all rejected.
+    let has_crossed =
+        rounds[0].history.operations().iter().any(|operation| match (&operation.call, &operation.outcome) {
+            (Call::Transfer { from, to, .. }, Outcome::Ok(_)) => (from.as_str() < "a2") != (to.as_str() < "a2"),
+            _ => false,
+        });
+    assert!(has_crossed, "no transfer has crossed the boundary");
     assert!(rounds[1].line.violations.iter().any(|id| id == "set"), "{:?}", rounds[1].line);
 }
 

@@ -2,12 +2,13 @@
 //! backups.
 //!
 //! The `events` and `locks` checkers validate their observations. A backup must match the state that a watch observed
-//! at the backup's revision.
+//! at the backup's revision, and both must show the banks with their totals.
 
 mod backups;
 mod etcd;
 mod native;
 mod observations;
+mod totals;
 
 use crate::checks::{Finding, HEAL_TIMEOUT, violations};
 use crate::cluster::TestCluster;
@@ -127,8 +128,15 @@ impl Programs {
             seen.findings.extend(seen.cancellations.iter().map(|evidence| Finding::new("ETCD-3", evidence)));
         }
         seen.findings.extend(watches.iter().filter_map(etcd::check_dense));
-        let mut backups = 0;
+        let (mut backups, mut transfers) = (0, 0);
+        for watch in &watches {
+            match totals::check_watch(watch) {
+                Ok(count) => transfers += count,
+                Err(finding) => seen.findings.push(finding),
+            }
+        }
         for backup in &seen.backups {
+            seen.findings.extend(totals::check_backup(backup).err().filter(|_| !is_tampered));
             if let Some(result) = backups::check(&self.shared, backup, &watches) {
                 backups += 1;
                 seen.findings.extend(result.err());
@@ -137,7 +145,8 @@ impl Programs {
         let reports = vec![events::check(&watches, &seen.writes), locks::check(&seen.holds, &seen.expirations)];
         seen.findings.extend(violations(&reports));
         let checked = reports.iter().map(|it| (it.checker.into(), it.operations));
-        (seen.findings, checked.chain([("backups".into(), backups), ("final-backups".into(), final_backups)]).collect())
+        let own = [("backups", backups), ("final-backups", final_backups), ("watched-transfers", transfers)];
+        (seen.findings, checked.chain(own.map(|(kind, count)| (kind.to_owned(), count))).collect())
     }
 }
 

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 
 const ACCOUNTS: u64 = 5;
 const FIRST_BALANCE: i64 = 100;
+/// The sum of the balances of every bank.
+pub(crate) const BANK_TOTAL: i64 = ACCOUNTS.cast_signed() * FIRST_BALANCE;
 const ATTEMPTS: u32 = 4;
 
 /// State of a bank.
@@ -21,6 +23,12 @@ pub(super) enum State {
 
 fn account(number: u64) -> String {
     format!("a{number}")
+}
+
+/// Returns the name of the bank if the key is that of an account.
+pub(crate) fn bank_of(key: &[u8]) -> Option<&[u8]> {
+    let bank = &key[..key.iter().rposition(|byte| *byte == b'/')?];
+    bank.ends_with(b"/b").then_some(bank)
 }
 
 impl Worker {

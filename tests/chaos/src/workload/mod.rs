@@ -9,6 +9,8 @@ mod lists;
 mod register;
 mod set;
 
+pub(crate) use bank::{BANK_TOTAL, bank_of};
+
 use crate::client::{Api, Client, Failure, Reply, Request};
 use mareedb_history::Random;
 use mareedb_history::{Call, Consistency, Outcome, Pending, Recorder, Response};
@@ -125,10 +127,11 @@ impl Workload {
         format!("{}/long{:03}", self.label, generation / LONG_SET_GENERATIONS)
     }
 
-    /// Returns a split key in the middle of each long-lived set of a round.
-    pub(crate) fn initial_boundaries(&self, load: Duration) -> BTreeSet<String> {
+    /// Returns a split key in the middle of each long-lived set of a round, and in its bank if `splits_bank` is set.
+    pub(crate) fn initial_boundaries(&self, load: Duration, splits_bank: bool) -> BTreeSet<String> {
         let generations = 0..load.as_secs().div_ceil(GENERATION.as_secs());
-        generations.map(|generation| format!("{}/3", self.long_set(generation))).collect()
+        let sets = generations.map(|generation| format!("{}/3", self.long_set(generation)));
+        sets.chain(splits_bank.then(|| format!("{}/0/b/a2", self.label))).collect()
     }
 
     /// Picks a split key among the keys that are or will soon be in use: within the bank or a set, or among the
@@ -136,12 +139,12 @@ impl Workload {
     pub(crate) fn pick_boundary(&self, random: &mut Random) -> String {
         let (label, generation) = (&self.label, self.generation() + random.below(2));
         match random.below(10) {
-            0..3 => format!("{label}/0/b/a2"),
+            0..3 => format!("{label}/0/b/a{}", random.pick(&[1, 3, 4])),
             3..6 => format!("{label}/{generation}/s000{}/3", random.below(SETS)),
             6 => format!("{label}/{generation}/c0001"),
             7 => format!("{label}/{generation}/l0003"),
             8 => format!("{label}/{generation}/r0005"),
-            _ => format!("programs-{label}/{}", random.pick(&["", "ttl/3"])),
+            _ => format!("programs-{label}/{}", random.pick(&["", "lock", "ttl/3"])),
         }
     }
 

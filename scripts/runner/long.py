@@ -82,6 +82,12 @@ def etcd(first: int) -> list[Step]:
     ]
 
 
+def splits(first: int) -> list[Step]:
+    """Compares a cluster that is being split with one that has a single partition, one seed after another."""
+    test = "./test --profile long --no-capture partitions::differential"
+    return [Step("differential", lambda s: f"env SPLIT_SEED={first} SPLIT_SECONDS={s:.0f} {test}", True)]
+
+
 def kubernetes(_: int) -> list[Step]:
     """Starts a real kube-apiserver on 1 GB of objects, while daemons are killed."""
     apiserver = shutil.which("kube-apiserver")
@@ -147,6 +153,7 @@ JOBS: dict[str, tuple[int, Callable[[int], list[Step]]]] = {
     "crash": (1, crash),
     "guide": (4, guide),
     "etcd": (1, etcd),
+    "splits": (1, splits),
     "kubernetes": (1, kubernetes),
     "round-trip": (1, round_trip),
     "seeds": (2, seeds),

@@ -1,6 +1,7 @@
 //! Tests partitions on real nodes: their effect on clients, and how they are split, spread and healed under load.
 
 mod data;
+mod differential;
 mod leaders;
 mod leases;
 mod locks;

@@ -1,0 +1,62 @@
+//! Makes the responses of two clusters comparable, although their revisions and lease ids differ.
+//!
+//! The revision that a write returns is labelled with the number of its call. Responses are compared with labels in
+//! place of revisions, so an item that was written at any other revision shows as a difference.
+
+use bytes::Bytes;
+use mareedb_api::keys::lease_in_name;
+use mareedb_api::v1;
+use std::collections::BTreeMap;
+
+/// The name of the only lock.
+pub(super) const LOCK: &str = "lock";
+/// The label of a revision that no response has returned.
+pub(super) const UNKNOWN: u64 = u64::MAX;
+
+/// The labels of one cluster's revisions.
+#[derive(Default)]
+pub(super) struct Labels(BTreeMap<u64, u64>);
+
+impl Labels {
+    /// Labels the revision of a write, unless it is a retry. Returns the revision's label.
+    pub(super) fn add(&mut self, revision: u64, label: u64) -> u64 {
+        let is_newest = self.0.last_key_value().is_none_or(|(newest, _)| revision > *newest);
+        assert!(is_newest || self.0.contains_key(&revision), "a write has got the old revision {revision}");
+        *self.0.entry(revision).or_insert(label)
+    }
+
+    pub(super) fn label(&self, revision: u64) -> u64 {
+        if revision == 0 { 0 } else { self.0.get(&revision).copied().unwrap_or(UNKNOWN) }
+    }
+
+    /// Returns the revision with this label, or 0 if there is none.
+    pub(super) fn revision(&self, label: u64) -> u64 {
+        self.0.iter().find(|(_, own)| **own == label).map_or(0, |(revision, _)| *revision)
+    }
+
+    /// Returns the key that a lease has in the lock's queue.
+    pub(super) fn lock_key(&self, lease_label: u64) -> Bytes {
+        format!("{LOCK}/{}", self.revision(lease_label)).into()
+    }
+
+    /// Returns the real key of a labelled item.
+    pub(super) fn key_of(&self, item: &v1::Item) -> Bytes {
+        if item.key.starts_with(LOCK.as_bytes()) { self.lock_key(item.lease) } else { item.key.clone() }
+    }
+
+    pub(super) fn label_key(&self, key: &mut Bytes) {
+        if let Some(lease) = lease_in_name(key) {
+            *key = format!("{LOCK}/#{}", self.label(lease)).into();
+        }
+    }
+
+    pub(super) fn label_items<'a>(&self, items: impl IntoIterator<Item = &'a mut v1::Item>) {
+        for item in items {
+            self.label_key(&mut item.key);
+            item.expires_unix_ms = u64::from(item.lease == 0 && item.expires_unix_ms != 0);
+            for revision in [&mut item.create_revision, &mut item.mod_revision, &mut item.lease] {
+                *revision = self.label(*revision);
+            }
+        }
+    }
+}

@@ -27,7 +27,7 @@ pub use rustls;
 
 use mareedb_planted::planted;
 use rustls::ClientConnection;
-use rustls::crypto::CryptoProvider;
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::CertificateDer;
 use rustls::{AlertDescription, CertificateError, ClientConfig, Error, RootCertStore};
 use std::io::{self, Read, Write};
@@ -52,6 +52,20 @@ pub fn client(authorities: &[CertificateDer<'static>], own: Option<&PemFile>) ->
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(config)
+}
+
+/// Makes a client trust these certificates as CAs, and also a server that presents one of them, whatever its names and
+/// dates are. The server's signature in the handshake must use one of `algorithms`.
+///
+/// # Errors
+/// Returns an error if none of the certificates can be parsed.
+pub fn pin_certificates(
+    config: &mut ClientConfig,
+    trusted: Vec<CertificateDer<'static>>,
+    algorithms: WebPkiSupportedAlgorithms,
+) -> Result<(), PemError> {
+    config.dangerous().set_certificate_verifier(Arc::new(verify::PinningVerifier::new(trusted, algorithms)?));
+    Ok(())
 }
 
 /// Returns the certificate chain that a server presents, end-entity certificate first. The chain is not verified, and

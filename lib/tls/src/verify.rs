@@ -1,10 +1,11 @@
-//! Verifies a peer on either side of a connection by the identity in its certificate, never by its address.
+//! The certificate verifiers. A node verifies a peer on either side of a connection by the identity in its certificate,
+//! never by its address.
 
 use crate::chain::Authorities;
 use crate::{Certificate, GRACE_S, Kind, PemError, provider};
 use mareedb_planted::planted;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -18,7 +19,7 @@ use webpki::KeyUsage;
 pub(crate) struct NodeVerifier {
     roots: Arc<RootCertStore>,
     pub(crate) authorities: Authorities,
-    /// The verifier for client certificates. It also verifies handshake signatures.
+    /// The verifier for client certificates.
     pub(crate) clients: Arc<dyn ClientCertVerifier>,
     algorithms: WebPkiSupportedAlgorithms,
     cluster: String,
@@ -93,7 +94,7 @@ impl NodeVerifier {
     }
 }
 
-/// Implements the signature methods that the client and server verifier traits share.
+/// Implements the signature methods that the client and server verifier traits share, with the field `algorithms`.
 macro_rules! handshake_signatures {
     () => {
         fn verify_tls12_signature(
@@ -102,7 +103,7 @@ macro_rules! handshake_signatures {
             end_entity: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            self.clients.verify_tls12_signature(message, end_entity, signature)
+            rustls::crypto::verify_tls12_signature(message, end_entity, signature, &self.algorithms)
         }
 
         fn verify_tls13_signature(
@@ -111,7 +112,7 @@ macro_rules! handshake_signatures {
             end_entity: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            self.clients.verify_tls13_signature(message, end_entity, signature)
+            rustls::crypto::verify_tls13_signature(message, end_entity, signature, &self.algorithms)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -149,6 +150,42 @@ impl ClientCertVerifier for NodeVerifier {
         self.verify(end_entity, intermediates, now, KeyUsage::client_auth(), |at| {
             self.clients.verify_client_cert(end_entity, intermediates, at)
         })
+    }
+
+    handshake_signatures!();
+}
+
+/// A verifier that accepts a server with one of the trusted certificates, or with a chain that leads to one.
+#[derive(Debug)]
+pub(crate) struct PinningVerifier {
+    trusted: Vec<CertificateDer<'static>>,
+    chains: Arc<WebPkiServerVerifier>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl PinningVerifier {
+    pub(crate) fn new(
+        trusted: Vec<CertificateDer<'static>>,
+        algorithms: WebPkiSupportedAlgorithms,
+    ) -> Result<PinningVerifier, PemError> {
+        let chains = WebPkiServerVerifier::builder_with_provider(crate::roots(&trusted)?, provider());
+        Ok(PinningVerifier { chains: chains.build().map_err(|_| PemError::NoAuthority)?, trusted, algorithms })
+    }
+}
+
+impl ServerCertVerifier for PinningVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        address: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if self.trusted.iter().any(|trusted| trusted[..] == end_entity[..]) {
+            return Ok(ServerCertVerified::assertion());
+        }
+        self.chains.verify_server_cert(end_entity, intermediates, address, ocsp, now)
     }
 
     handshake_signatures!();

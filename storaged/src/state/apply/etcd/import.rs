@@ -150,7 +150,9 @@ pub(super) fn finish(
     if was_complete || !is_complete(&batch.state) {
         return Ok(result);
     }
-    // ETCD-15: the holders of leases have to connect to this cluster first.
+    // ETCD-15: the holders of leases have to connect to this cluster first. The expiry clock stands during a restore,
+    // so that of a new group may be at 0, which as the time of an interruption means that there was none.
+    batch.state.extension.clock_ms = batch.state.extension.clock_ms.max(1);
     expiry::record_interruption(&mut batch.state);
     let clock = batch.state.clock;
     let last_keys = if clock > revision { Some(&[][..]) } else { last_keys };

@@ -286,3 +286,15 @@ fn a_restore_does_not_replace_what_clients_wrote_after_an_abandoned_one() {
         assert_eq!(apply(&mut harness, step(0, &[], false)), Outcome::NotEmpty);
     }
 }
+
+#[test]
+fn sorted_step_is_rejected_only_if_one_of_its_keys_exists() {
+    let records = |keys: &[&'static str]| Vec::from_iter(keys.iter().copied().map(item).map(Record::Item));
+    let mut harness = Harness::new();
+    assert!(has_restored(&apply(&mut harness, step(0, &records(&["k", "m"]), false)), 2, false));
+    for keys in [&["a", "k"][..], &["m", "z"], &["a", "m", "z"], &["a", "a"], &["a", "z", "b", "a", "c"]] {
+        let outcome = apply(&mut harness, step(2, &records(keys), false));
+        assert!(matches!(outcome, Outcome::Invalid { .. }), "{keys:?}: {outcome:?}");
+    }
+    assert!(has_restored(&apply(&mut harness, step(2, &records(&["a", "l", "z"]), true)), 5, true));
+}

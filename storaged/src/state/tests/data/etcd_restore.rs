@@ -289,3 +289,15 @@ fn final_revision_stays_compacted_unless_its_events_are_known() {
         assert!(space.changes_after(49).is_err(), "{last_keys:?}");
     }
 }
+
+/// ETCD-15
+#[test]
+fn imported_lease_gets_time_to_reconnect_even_if_no_time_has_been_logged() {
+    let mut space = Space::at_level_5();
+    space.restore(50, 0, &[lease()], false).unwrap();
+    space.finish(50, 1, None).unwrap();
+    match space.reopen().query(LocalQueryKind::Lease { id: LEASE }) {
+        Ok(LocalQueryResponse::Lease(Some((_, remaining_ms)))) => assert_eq!(remaining_ms, 5_000),
+        other => panic!("{other:?}"),
+    }
+}

@@ -11,7 +11,7 @@ use super::{next, stream};
 use mareedb_api::etcd::KeyValue;
 use mareedb_gatewayd::bolt::{PAGE_BYTES, Tree, Writer, node_pages};
 use prost::Message;
-use snapshot::records::Lease;
+use snapshot::records::{Lease, Permission, Role, User};
 use snapshot::{Error, ReadAt, Snapshot};
 use std::collections::BTreeMap;
 use std::io;
@@ -83,11 +83,18 @@ fn read(file: &[u8], needs_checksum: bool, remembered_max: u64) -> Result<(u64, 
 }
 
 /// Checks one case. `shape` selects the size of the leaves, the number of passes and the compacted revision.
-pub fn check(shape: u8, history: &[Change], damage: &[Damage]) {
+/// Returns the reason, if any, for which the changed file is rejected once its checksums no longer protect it.
+pub fn check(shape: u8, history: &[Change], damage: &[Damage]) -> Option<String> {
     let ((changes, keys), lease) = (apply(history), Lease { id: -1, ttl: 60, remaining_ttl: 5 });
     let revision = (1 + changes.len() as u64).max(shape.into());
     let remembered_max = 1 + changes.len() as u64 / (1 + u64::from(shape % 3));
+    let permission = Permission { kind: 2, key: b"/app/".to_vec(), range_end: b"/app0".to_vec() };
+    let role = Role { name: b"app".to_vec(), permissions: vec![permission] };
+    let user = User { name: b"alice".to_vec(), roles: vec![role.name.clone()] };
     let buckets = [
+        ("auth", vec![(b"authEnabled".to_vec(), vec![1])]),
+        ("authRoles", vec![(role.name.clone(), role.encode_to_vec())]),
+        ("authUsers", vec![(user.name.clone(), user.encode_to_vec())]),
         ("key", changes),
         ("lease", vec![(lease.id.to_be_bytes().to_vec(), lease.encode_to_vec())]),
         ("meta", vec![(b"finishedCompactRev".to_vec(), revision_key(shape.into()))]),
@@ -107,17 +114,20 @@ pub fn check(shape: u8, history: &[Change], damage: &[Damage]) {
         let checksum = snapshot::bolt::fnv1a(&meta[16..72]);
         meta[72..80].copy_from_slice(&checksum.to_le_bytes());
     }
-    if let Err(error) = read(&file, false, remembered_max) {
-        assert!(!error.to_string().is_empty());
-    }
     if let Some((offset, _)) = damage.first() {
         assert!(read(&intact[..*offset as usize % intact.len()], true, remembered_max).is_err());
     }
+    rejection(&file, remembered_max)
+}
+
+/// Reads a file without checking its SHA-256, and returns the reason for its rejection, if there is one.
+pub fn rejection(file: &[u8], remembered_max: u64) -> Option<String> {
+    read(file, false, remembered_max).err().map(|error| error.to_string())
 }
 
 pub fn run(mut bytes: &[u8]) {
     // The corpus also has a file that etcd wrote, with larger pages and inline buckets.
-    let _ = read(bytes, false, u64::MAX);
+    rejection(bytes, u64::MAX);
     if let Some((shape, history, damage)) = next::<(u8, Vec<Change>, Vec<Damage>)>(&mut bytes) {
         check(shape, &history, &damage);
     }

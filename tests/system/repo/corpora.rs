@@ -31,6 +31,7 @@ fn no_input_of_the_corpora_makes_a_target_panic() {
 
 #[test]
 fn random_snapshot_files_are_read_back_and_their_damage_is_found() {
+    let mut rejections = Vec::new();
     for seed in 0..300 {
         eprintln!("seed {seed}");
         let mut random = mareedb_history::Random::new(seed);
@@ -39,6 +40,13 @@ fn random_snapshot_files_are_read_back_and_their_damage_is_found() {
         let history = Vec::from_iter((0..changes).map(|_| (byte(40), (byte(4) > 0).then(|| byte(256)))));
         // The structure of a file is at the start of its pages of 512 bytes.
         let flips = (0..=byte(4)).map(|_| (512 * u32::from(byte(256)) + u32::from(byte(80)), 1_u8 << byte(8)));
-        targets::etcd_file::check(shape, &history, &Vec::from_iter(flips));
+        rejections.extend(targets::etcd_file::check(shape, &history, &Vec::from_iter(flips)));
     }
+    // The damage must get past both checksums, into the pages and into the records.
+    for reason in ["invalid header", "outside its space", "out of order", "invalid revision", "invalid key"] {
+        assert!(rejections.iter().any(|it| it.contains(reason)), "{reason}: {rejections:?}");
+    }
+    assert!(!rejections.iter().any(|it| it.contains("checksum")), "{rejections:?}");
+    let written_by_etcd = include_bytes!("../../fuzz/corpus/etcd_file/written-by-etcd");
+    assert_eq!(targets::etcd_file::rejection(written_by_etcd, u64::MAX), None);
 }

@@ -27,7 +27,7 @@ pub struct Restore {
     #[arg(long, conflicts_with = "abandon")]
     without_users: bool,
     /// Put all keys into one partition, instead of recreating the backup's partitions.
-    #[arg(long, conflicts_with = "abandon")]
+    #[arg(long, conflicts_with_all = ["abandon", "replace"])]
     single_partition: bool,
     /// Accept a partial backup. The partitions that it lacks stay empty.
     #[arg(long, conflicts_with = "abandon")]
@@ -59,8 +59,8 @@ async fn abandon(client: &Client, format: Format) -> Result<Exit, Failure> {
             }
             let part = keys.map_or(output::counted(records, "record"), |keys| output::counted(keys, "key"));
             output::to_stderr(
-                "note: a new restore can replace the partial data until a client writes to this cluster, unless it \
-                 has several partitions\n",
+                "note: a new restore can replace the partial data until a client writes to this cluster. After that, \
+                 or with several partitions, it needs --replace.\n",
             );
             output::line(&format!("abandoned: the cluster is serving again, with only {part} from the backup"))
         }
@@ -94,7 +94,13 @@ impl Restore {
         let (secret, input) = (self.key.secret()?, Input::open(&file)?);
         // Inspect the entire file first, so that a backup that is corrupt or exceeds a limit leaves the cluster
         // untouched.
-        let inspected = backup::inspect(&input.path(), secret.as_deref(), progress("verifying"));
+        let (path, verifying) = (input.path(), progress("verifying"));
+        let inspected = if self.replace.replace {
+            let replaced = with_members(connection.clone()).await?.key_space_contents(Target::Native).await;
+            backup::inspect_replacement(&path, secret.as_deref(), &replaced.map_err(Failure::rerunnable)?, verifying)
+        } else {
+            backup::inspect(&path, secret.as_deref(), verifying)
+        };
         let mut inspected = inspected.map_err(|error| file_failure(&input.name, &error))?;
         let mut options = backup::RestoreOptions::default();
         (options.single_partition, options.partial) = (self.single_partition, self.partial);
@@ -102,9 +108,6 @@ impl Restore {
             inspected.merge_partitions();
         }
         options.replace = self.replace.replace;
-        if options.replace {
-            inspected.replace_contents();
-        }
         let client = with_members(connection).await?;
         let has_etcd = inspected.required_etcd_quota().is_some();
         let targets: &[Target] = if has_etcd { &[Target::Native, Target::Etcd] } else { &[Target::Native] };
@@ -114,7 +117,7 @@ impl Restore {
             client.check_restore(&inspected, users).await.map_err(|error| check_failure(error, &inspected))?;
         self.replace.confirm()?;
         let summary =
-            match client.restore_with(&input.path(), secret.as_deref(), users, options, progress("restoring")).await {
+            match client.restore_with(&path, secret.as_deref(), users, options, progress("restoring")).await {
                 Ok(summary) => summary,
                 Err(BackupError::File(error)) => return Err(file_failure(&input.name, &error)),
                 Err(BackupError::Cluster(error)) => {

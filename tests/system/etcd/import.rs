@@ -5,10 +5,12 @@ use super::{EtcdClient, await_etcd, bytes, etcd_cluster, pb, serving_etcd};
 use crate::support::real_etcd::RealEtcd;
 use crate::support::{await_healthy, cli_path, code_and_text, healthy, poll_until, run, run_ok, stop, test_cluster};
 use mareedb_client::v1::{self, backup_record, restore_request::Target};
+use mareedb_client::{ErrorCode, prefix};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::etcd;
 use mareedb_testbed::tls::{self, Authority, Protection};
 use std::process::Command;
+use std::time::Duration;
 
 pub(super) const PASSWORD: &str = "a long password";
 
@@ -215,21 +217,50 @@ async fn an_imported_lease_ends_only_after_the_etcd_api_is_enabled() {
     .await;
 }
 
+/// RESTORE-1, RESTORE-2
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replacement_with_a_partitioned_backup_can_be_repeated() {
-    let (old, new) = tokio::join!(healthy(test_cluster(1, "")), healthy(test_cluster(1, "")));
+async fn a_replacement_fills_the_partitions_that_the_cluster_has() {
+    let (old, new) = tokio::join!(etcd_cluster(1, ""), etcd_cluster(3, ""));
     let (old, new, dir) = (&old.cluster.nodes[0], &new.cluster.nodes[0], tempfile::tempdir().unwrap());
-    let path = dir.path().join("backup");
-    let (file, db) = (path.to_str().unwrap(), native_client(new));
-    run_ok(old, &["put", "a", "saved"]);
-    run_ok(old, &["put", "z", "saved"]);
+    let (path, saved, db) = (dir.path().join("backup"), native_client(old), native_client(new));
+    let (file, etcd) = (path.to_str().unwrap(), EtcdClient::new(new.etcd()));
     run_ok(old, &["partition", "split", "m"]);
-    run_ok(old, &["backup", file]);
-    for _ in 0..2 {
-        run_ok(new, &["put", "z", "later"]);
-        run_ok(new, &["restore", file, "--replace", "--yes"]);
-        for key in ["a", "z"] {
-            assert_eq!(db.get(key).await.unwrap().unwrap().value, "saved");
-        }
+    let lease = saved.lease(Duration::from_secs(600)).await.unwrap();
+    for key in ["a", "h", "n", "z"] {
+        saved.put(key, "saved").lease(&lease).await.unwrap();
     }
+    let once = saved.put("y", "saved").idempotency_key("order 17").await.unwrap();
+    EtcdClient::new(old.etcd()).put("etcd", "saved").await.unwrap();
+    run_ok(old, &["backup", file]);
+    let keys = async || {
+        let items = db.list_by(v1::RangeRequest::default()).await.unwrap().items;
+        Vec::from_iter(items.into_iter().map(|item| (item.key, item.value)))
+    };
+    let expected = ["a", "h", "n", "y", "z"].map(|key| (bytes(key), bytes("saved")));
+
+    // The cluster first has fewer partitions than the backup, and then others.
+    for boundaries in [&[][..], &["g", "t"], &["x"]] {
+        let own_lease = db.lease(Duration::from_secs(600)).await.unwrap();
+        let mut before = 0;
+        for key in ["a", "b", "i", "u", "z"] {
+            before = db.put(key, "later").lease(&own_lease).await.unwrap();
+        }
+        for boundary in boundaries {
+            run_ok(new, &["partition", "split", boundary]);
+        }
+        run_ok(new, &["restore", file, "--replace", "--yes"]);
+        assert_eq!(keys().await, expected, "RESTORE-1");
+        assert!(db.keep_alive(own_lease.id()).await.is_err());
+        let watch = v1::WatchRequest { ranges: vec![prefix("z")], from_revision: before, ..Default::default() };
+        assert_eq!(db.watch_by(watch).await.err().unwrap().code(), Some(ErrorCode::RevisionCompacted), "RESTORE-2");
+        assert_eq!(db.put("y", "saved").idempotency_key("order 17").await, Ok(once));
+        assert!(db.put("y", "new").await.unwrap() > before);
+    }
+    db.keep_alive(lease.id()).await.unwrap().revoke().await.unwrap();
+    assert_eq!(keys().await, [(bytes("y"), bytes("new"))]);
+
+    etcd.put("etcd", "later").await.unwrap();
+    run_ok(new, &["import", "--etcd", &old.etcd().to_string(), "--space", "etcd", "--replace", "--yes"]);
+    assert_eq!(etcd.get("etcd").await.unwrap().unwrap().value, "saved");
+    assert_eq!(keys().await.len(), 1);
 }

@@ -317,7 +317,7 @@ impl BackupService {
             response.boundaries =
                 self.later_partitions(deadline).await?.into_iter().map(|(it, _)| it.range.start).collect();
             // A client that ignores the boundaries would number the first partition's records differently.
-            if !response.boundaries.is_empty() && moment.partitions.is_empty() {
+            if !response.boundaries.is_empty() && moment.partitions.is_empty() && !request.replace {
                 let remedy = "Resume it with the maree-db-cli that started it, and without --single-partition.";
                 return Err(ApiError::new(ErrorCode::PreconditionFailed, "this restore has several partitions")
                     .with_remedy(remedy));

@@ -25,7 +25,7 @@ fn unsupported(reason: &str, remedy: &str) -> ApiError {
 }
 
 impl BackupService {
-    /// Returns the only group of a key space, provided that the cluster can replace its contents.
+    /// Returns the first group of a key space, provided that the cluster can replace its contents.
     async fn replaceable(&self, target: Target, deadline: Instant) -> Result<PartitionRef, ApiError> {
         if self.router.is_bft() {
             return Err(unsupported("the data of a cluster in BFT mode cannot be replaced", "Use a new cluster."));
@@ -43,14 +43,11 @@ impl BackupService {
     ) -> Result<v1::KeySpaceContents, ApiError> {
         self.require(caller, Power::Backup, deadline).await?;
         let group = self.replaceable(target, deadline).await?;
-        if target == Target::Native && !group.range.end.is_empty() {
-            let reason = "the native keys are split into partitions, and cannot be replaced";
-            return Err(unsupported(reason, "Restore into a new cluster."));
-        }
         if target != Target::Native && !self.has_etcd(deadline).await? {
-            return Ok(v1::KeySpaceContents { keys: Some(0), leases: 0, revision: 1, unfinished: false });
+            return Ok(v1::KeySpaceContents { keys: Some(0), revision: 1, ..Default::default() });
         }
         let status = self.router.status_of(&group, ReadConsistency::Linearizable, deadline).await?;
+        let later = if target == Target::Native { self.later_partitions(deadline).await? } else { Vec::new() };
         let keys = match target {
             _ if status.is_restoring => None,
             Target::Native => {
@@ -66,6 +63,7 @@ impl BackupService {
             leases: status.leases,
             revision: status.revision.0,
             unfinished: status.is_restoring,
+            boundaries: later.into_iter().map(|(partition, _)| partition.range.start).collect(),
         })
     }
 
@@ -123,17 +121,34 @@ impl BackupService {
         } else {
             self.require(caller, Power::Backup, deadline).await?;
         }
-        let (group, pause_at) = (self.replaceable(target, deadline).await?, halfway(deadline));
-        loop {
-            let op = Op::Replace(Box::new(replacement.clone()));
-            match self.router.write_in(&group, "restore", op, deadline).await? {
-                Some(OpResult::Expire { .. }) if may_pause && Instant::now() >= pause_at => {
-                    return Ok(false);
-                }
-                Some(OpResult::Expire { .. }) => {}
-                Some(OpResult::Restore { .. }) => return Ok(true),
-                _ => return Err(unexpected_response()),
+        let (first, pause_at) = (self.replaceable(target, deadline).await?, halfway(deadline));
+        let (replacement, is_paused) = (&replacement, move || may_pause && Instant::now() >= pause_at);
+        // Deletes the next part of a group's contents, and returns whether that was the last.
+        let step = |group: PartitionRef| async move {
+            if is_paused() {
+                return Ok(false);
+            }
+            match self.router.write_in(&group, "restore", Op::Replace(Box::new(replacement.clone())), deadline).await? {
+                Some(OpResult::Expire { .. }) => Ok(false),
+                Some(OpResult::Restore { .. }) => Ok(true),
+                _ => Err(unexpected_response()),
+            }
+        };
+        if target == Target::Native {
+            // The first partition starts first, so that its state is that of the whole restore.
+            self.router.for_each_partition(&[(Bytes::new(), Bytes::from_static(b"\0"))], deadline, step).await?;
+        }
+        while !is_paused() {
+            // RESTORE-1: no record is restored before all partitions have stopped serving their old data.
+            let is_empty = if target == Target::Native {
+                !self.router.for_each_partition(&[Default::default()], deadline, step).await?.contains(&false)
+            } else {
+                step(first.clone()).await?
+            };
+            if is_empty {
+                return Ok(true);
             }
         }
+        Ok(false)
     }
 }

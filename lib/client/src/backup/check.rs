@@ -2,9 +2,11 @@
 
 use super::file::is_etcd;
 use super::upload::Upload;
-use super::{Counts, FileError, Users, open};
+use super::{Counts, FileError, Reader, Users, open};
 use crate::{Client, Error, ErrorCode, v1};
+use bytes::Bytes;
 use prost::Message;
+use std::io::Read;
 use std::path::Path;
 use v1::backup_record::Record;
 use v1::restore_request::Target;
@@ -23,12 +25,6 @@ impl Inspected {
     /// Makes the checks apply to a restore with [`RestoreOptions::single_partition`](super::RestoreOptions).
     pub fn merge_partitions(&mut self) {
         self.moment.partitions.clear();
-    }
-
-    /// Makes the checks apply to a restore with [`RestoreOptions::replace`](super::RestoreOptions).
-    pub fn replace_contents(&mut self) {
-        self.merge_partitions();
-        self.replaces = true;
     }
 
     /// Returns the name and minimum value of each setting that a cluster needs to accept this backup.
@@ -56,9 +52,33 @@ impl Inspected {
 pub fn inspect(
     path: &Path,
     secret: Option<&[u8]>,
+    progress: impl FnMut(&v1::BackupMoment, Counts),
+) -> Result<Inspected, FileError> {
+    measure(open(path, secret)?, progress)
+}
+
+/// Works like [`inspect`] for a restore with [`RestoreOptions::replace`](super::RestoreOptions), which fills the
+/// partitions of `replaced` instead of the backup's.
+///
+/// # Errors
+/// Returns a [`FileError`] if the backup cannot be read, decrypted or validated.
+pub fn inspect_replacement(
+    path: &Path,
+    secret: Option<&[u8]>,
+    replaced: &v1::KeySpaceContents,
+    progress: impl FnMut(&v1::BackupMoment, Counts),
+) -> Result<Inspected, FileError> {
+    let mut reader = open(path, secret)?;
+    let starts = std::iter::once(Bytes::new()).chain(replaced.boundaries.iter().cloned());
+    reader.moment.partitions = starts.map(|start| v1::BackupPartition { start, ..Default::default() }).collect();
+    Ok(Inspected { replaces: true, ..measure(reader, progress)? })
+}
+
+fn measure(
+    mut reader: Reader<impl Read>,
     mut progress: impl FnMut(&v1::BackupMoment, Counts),
 ) -> Result<Inspected, FileError> {
-    let (mut reader, mut largest) = (open(path, secret)?, [None, None, None]);
+    let mut largest = [None, None, None];
     // The recorded sizes may include keys that a recent split had not swept yet.
     reader.moment.partitions.iter_mut().for_each(|it| it.data_bytes = 0);
     while let Some(page) = reader.page()? {
@@ -89,7 +109,7 @@ impl Client {
     /// # Errors
     /// Returns an [`Error`] if the cluster would reject the backup or the request fails.
     pub async fn check_restore(&self, backup: &Inspected, users: Users) -> Result<bool, Error> {
-        let policy = if users == Users::Restore { backup.moment.policy.clone() } else { bytes::Bytes::new() };
+        let policy = if users == Users::Restore { backup.moment.policy.clone() } else { Bytes::new() };
         let upload = |target| {
             let mut upload = Upload::new(&self.connection, &backup.moment, target);
             upload.replaces = backup.replaces;
@@ -107,7 +127,7 @@ impl Client {
             if is_etcd(record) {
                 upload(Target::Etcd).check_etcd(std::slice::from_ref(record)).await?;
             } else {
-                check_native(bytes::Bytes::new(), std::slice::from_ref(record)).await?;
+                check_native(Bytes::new(), std::slice::from_ref(record)).await?;
             }
         }
         check_native(policy, &[]).await

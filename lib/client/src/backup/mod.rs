@@ -8,7 +8,7 @@ mod lock;
 mod partitions;
 mod upload;
 
-pub use check::{Inspected, inspect};
+pub use check::{Inspected, inspect, inspect_replacement};
 pub use etcd_import::{EtcdImport, ImportOptions};
 pub use etcd_mirror::EtcdMirror;
 pub use file::{Counts, FileError, Reader, Writer, is_partial};
@@ -64,8 +64,8 @@ pub struct RestoreOptions {
     pub single_partition: bool,
     /// Accepts a backup that [`is_partial`].
     pub partial: bool,
-    /// Deletes the contents of each key space that the backup has. Such a restore is never resumed, and implies
-    /// `single_partition`. Check with [`Client::key_space_contents`] that the cluster supports it.
+    /// Deletes the contents of each key space that the backup has. Such a restore is never resumed, and keeps the
+    /// cluster's partitions. Check with [`Client::key_space_contents`] that the cluster supports it.
     pub replace: bool,
 }
 
@@ -324,7 +324,6 @@ impl Client {
             return Err(precondition_failed("the backup is partial; nothing was restored", remedy).into());
         }
         let mut wanted = reader.moment.clone();
-        // Partitions cannot be replaced, so an interrupted replacement that created them could not be repeated.
         if options.single_partition || options.replace {
             wanted.partitions.clear();
         }
@@ -350,7 +349,7 @@ impl Client {
                  maree-db-cli import -";
             return Err(precondition_failed(reason, remedy).into());
         }
-        let (mut native, elsewhere) = Partitions::begin(native, initial.boundaries).await?;
+        let (mut native, elsewhere) = Partitions::begin(native, initial.boundaries, &reader.moment).await?;
         let mut resumed_at = initial.records + elsewhere;
         if let Some(etcd) = &mut etcd {
             resumed_at += etcd.begin(Bytes::new()).await?.records;

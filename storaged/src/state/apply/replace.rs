@@ -1,7 +1,7 @@
 //! Starts a restore in a group that has data. Requires format level 5.
 //!
 //! RESTORE-1: the entry that starts the deletion also starts the restore, so the group serves either all of its old
-//! data or nothing until the restore is complete.
+//! data or nothing until the restore is complete. After a split, each partition gets entries of its own.
 
 use super::batch::Batch;
 use super::txn::Abort;
@@ -24,9 +24,6 @@ pub(super) fn step(batch: &mut Batch, replacement: &Replacement) -> Result<OpRes
         Some(_) => {
             state.extension.restore = Some(empty);
             abandoned_restore::remove_next_chunk(batch)?;
-        }
-        None if state.partition.range.is_some() => {
-            return Err(Abort::invalid("keys that have been split into partitions cannot be replaced"));
         }
         None if replacement.deletes_data || state.extension.is_restoring() || restore::is_unused_etcd(state) => {
             (state.extension.restore, state.extension.is_written) = (Some(empty), true);

@@ -483,6 +483,10 @@ pub struct Etcd {
     /// PEM file with further CAs for the clients of this port. Their certificates name a user by the common name, and
     /// never a node. Requires `tls.mode`. Since 0.4.
     pub client_ca_file: Option<String>,
+    /// Whether this node rejects etcd clients until an [import](move-from-etcd.md) or a restore has filled the etcd
+    /// keys, so that they never see an empty store. It has no effect once there have been any such keys. Set it on all
+    /// members. Since 0.4.
+    pub await_data: bool,
 }
 impl Default for Etcd {
     fn default() -> Self {
@@ -496,6 +500,7 @@ impl Default for Etcd {
             cert_file: None,
             key_file: None,
             client_ca_file: None,
+            await_data: false,
         }
     }
 }

@@ -164,6 +164,7 @@ impl Console {
             is_bft: self.router.is_bft(),
             requires_tls: self.router.requires_tls(),
             is_etcd_enabled: self.router.config.etcd.enabled,
+            awaits_etcd_data: self.router.config.etcd.await_data,
             is_restoring: self.services.backups.is_restoring(),
         }
     }

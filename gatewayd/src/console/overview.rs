@@ -446,6 +446,7 @@ mod tests {
             is_restoring: false,
             requires_tls: false,
             is_etcd_enabled: false,
+            awaits_etcd_data: false,
         };
         let view = crate::router::tests::view(1, 1);
         let diagnosis = diagnose(&input, &view, Vec::new());

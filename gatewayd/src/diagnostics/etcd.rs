@@ -46,6 +46,9 @@ pub(super) fn status(input: &DiagnosticInput<'_>, view: &ClusterView) -> Option<
         _ if usage.as_ref().is_some_and(is_restoring) => {
             (EtcdApiState::Starting, "not served until the import or restore completes".to_owned())
         }
+        _ if input.awaits_etcd_data && usage.is_none_or(|usage| usage.revision <= 1) => {
+            (EtcdApiState::Starting, "not served until an import or restore fills it (etcd.await_data)".to_owned())
+        }
         (_, Some(leader)) => (EtcdApiState::Serving, format!("serving, leader {leader}")),
     };
     if let Some(usage) = usage {

@@ -51,6 +51,8 @@ pub(crate) struct DiagnosticInput<'a> {
     pub(crate) requires_tls: bool,
     /// Whether the etcd API is enabled on this node.
     pub(crate) is_etcd_enabled: bool,
+    /// Whether this node has `etcd.await_data`.
+    pub(crate) awaits_etcd_data: bool,
 }
 
 /// Time without contact after which a peer counts as unreachable.

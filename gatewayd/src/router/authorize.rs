@@ -453,6 +453,10 @@ impl Router {
     ) -> Result<Arc<Grant>, ApiError> {
         let grant = self.allow(caller, call, need, fresh, deadline).await?;
         self.count_anonymous(caller, &grant, call);
+        if self.awaits_etcd_data() && super::await_data::is_of_etcd_client(need) {
+            // Boxed, because it is rare and would make the future of every request larger.
+            Box::pin(self.check_etcd_filled(deadline)).await?;
+        }
         Ok(grant)
     }
 

@@ -2,6 +2,7 @@
 //! response is lost, until its deadline. The state machine applies each id only once.
 
 mod authorize;
+mod await_data;
 mod chain;
 mod disk_space;
 mod elections;
@@ -28,6 +29,7 @@ pub(crate) mod trace;
 mod write;
 
 pub(crate) use authorize::{Authorized, KeyRequest, ReadKey};
+pub(crate) use await_data::awaiting_data;
 pub(crate) use disk_space::{WriteKind, is_low_disk};
 pub(crate) use errors::{as_read_error, lease_unknown, local_query_error, restoring};
 pub(crate) use etcd::ReadFrom;
@@ -123,6 +125,8 @@ pub struct Router {
     pub(crate) disk_space: disk_space::DiskSpace,
     /// The highest revision that any partition has reported to this node.
     highest_seen: std::sync::atomic::AtomicU64,
+    /// Whether the etcd key space is known to have been filled. It is maintained only with `etcd.await_data`.
+    is_etcd_filled: std::sync::atomic::AtomicBool,
     tickets: tickets::Tickets,
     pub(crate) checked_leases: crate::auth::CheckedLeases,
 }
@@ -209,6 +213,7 @@ impl Router {
             audit: crate::auth::audit::Audit::new(&config),
             disk_space: disk_space::DiskSpace::default(),
             highest_seen: 0.into(),
+            is_etcd_filled: false.into(),
             tickets: tickets::Tickets::default(),
             checked_leases: crate::auth::CheckedLeases::default(),
             config,

@@ -277,6 +277,7 @@ faults! {
     LostReplicaAnswered,
     /// A recovered meta group reuses the ids of the changes that it has lost (REC-7).
     DropAcknowledgedEarly,
+    EmptyEtcdServed,
     LeasesEndWhileDisabled,
     LogUnlisted,
     LostIdsReused,

@@ -264,3 +264,59 @@ async fn a_replacement_fills_the_partitions_that_the_cluster_has() {
     assert_eq!(etcd.get("etcd").await.unwrap().unwrap().value, "saved");
     assert_eq!(keys().await.len(), 1);
 }
+
+/// Checks that etcd clients are told to wait, whatever they ask for.
+async fn assert_awaits_data(etcd: &EtcdClient) {
+    let is_told_to_wait = |status: &tonic::Status| status.code() == tonic::Code::Unavailable;
+    poll_until(async || match etcd.get("a").await {
+        Ok(found) => panic!("RESTORE-7: a client has seen {found:?}"),
+        Err(status) if is_told_to_wait(&status) && status.message().contains("etcd.await_data") => Ok(()),
+        Err(status) => Err(status.to_string()),
+    })
+    .await;
+    let watch = async {
+        let request = pb::WatchCreateRequest { key: bytes("a"), ..Default::default() };
+        etcd.watch(request).await?.responses.message().await.map(drop)
+    };
+    let snapshot = async {
+        let mut maintenance = pb::maintenance_client::MaintenanceClient::new(etcd.channel.clone());
+        maintenance.snapshot(pb::SnapshotRequest {}).await?.into_inner().message().await.map(drop)
+    };
+    let results = [
+        snapshot.await,
+        etcd.put("a", "early").await.map(drop),
+        etcd.leases().lease_grant(pb::LeaseGrantRequest { id: 0, ttl: 600 }).await.map(drop),
+        etcd.leases().lease_leases(pb::LeaseLeasesRequest {}).await.map(drop),
+        watch.await,
+    ];
+    assert!(results.iter().all(|result| result.as_ref().is_err_and(is_told_to_wait)), "RESTORE-7: {results:?}");
+}
+
+/// RESTORE-7
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_etcd_client_is_served_before_an_import_has_filled_the_cluster() {
+    let testbed = test_cluster(1, "");
+    testbed.cluster.enable_etcd().unwrap();
+    testbed.cluster.nodes[0].add_setting("etcd", "await_data = true").unwrap();
+    let (old, mut testbed) = tokio::join!(etcd_cluster(1, ""), healthy(testbed));
+    let (old, node) = (&old.cluster.nodes[0], &testbed.cluster.nodes[0]);
+    let (source, target, db) = (EtcdClient::new(old.etcd()), EtcdClient::new(node.etcd()), native_client(node));
+    assert_awaits_data(&target).await;
+    assert!(run_ok(node, &["cluster", "status"]).contains("etcd.await_data"));
+    db.put("native", "is served").await.unwrap();
+
+    drop(db.import_etcd(5, false).await.unwrap());
+    run_ok(node, &["restore", "--abandon"]);
+    assert_awaits_data(&target).await;
+
+    source.put("a", "imported").await.unwrap();
+    run_ok(node, &["import", "--etcd", &old.etcd().to_string(), "--space", "etcd"]);
+    assert_eq!(target.get("a").await.unwrap().unwrap().value, "imported");
+
+    // The setting does not close a key space that its clients have emptied.
+    target.kv().delete_range(pb::DeleteRangeRequest { key: bytes("a"), ..Default::default() }).await.unwrap();
+    testbed.cluster.nodes.iter_mut().for_each(stop);
+    testbed.cluster.start_all().unwrap();
+    await_etcd(&testbed).await;
+    assert_eq!(EtcdClient::new(testbed.cluster.nodes[0].etcd()).get("a").await.unwrap(), None);
+}

@@ -51,6 +51,7 @@ impl Fixture {
             is_restoring: false,
             requires_tls: false,
             is_etcd_enabled: false,
+            awaits_etcd_data: false,
         };
         let report_findings = report_findings(&input, &self.view);
         let diagnosis = diagnose(&input, &self.view, report_findings);

@@ -26,7 +26,12 @@ impl EtcdService {
             return Err(ApiError::new(ErrorCode::NotReady, reason));
         }
         let status = self.router.status_of(&PartitionRef::etcd(), fresh, deadline).await?;
-        if status.is_restoring { Err(restoring()) } else { Ok(()) }
+        match fresh {
+            _ if status.is_restoring => Err(restoring()),
+            ReadConsistency::Linearizable => self.router.check_etcd_filled(deadline).await,
+            // This is the liveness check, and a restart would not help.
+            _ => Ok(()),
+        }
     }
 
     /// Returns the revision of a maintenance call. It needs no quorum if this node has its data.

@@ -1,7 +1,7 @@
 //! The errors of the etcd API. Clients compare the whole text, so no remedy is appended to one that etcd defines.
 
 use crate::auth::Caller;
-use crate::router::restoring;
+use crate::router::{awaiting_data, restoring};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::stable::etcd::Rejection;
 use std::fmt;
@@ -197,7 +197,7 @@ impl From<ApiError> for EtcdError {
             ErrorCode::RevisionCompacted => EtcdError::Compacted,
             ErrorCode::Overloaded => EtcdError::TooManyRequests,
             ErrorCode::QuotaExceeded => EtcdError::NoSpace,
-            ErrorCode::NotReady if error.message == restoring().message => {
+            ErrorCode::NotReady if [restoring().message, awaiting_data().message].contains(&error.message) => {
                 EtcdError::Other(Code::Unavailable, error.message)
             }
             // A command is unsupported only until the cluster's upgrade is finalized.

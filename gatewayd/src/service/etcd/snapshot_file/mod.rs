@@ -80,6 +80,7 @@ impl EtcdService {
     async fn begin_snapshot(self: &Arc<Self>, caller: &Caller) -> Result<Contents, EtcdError> {
         let fresh = self.best_consistency().await;
         let grant = self.router.allow_keys(caller, OPERATION, PERMISSION, fresh, query_deadline()).await?;
+        self.router.check_etcd_filled(query_deadline()).await?;
         let subject = Subject { event: Event::Act, description: String::new(), operation: None };
         let entry = self.router.audit.begin(caller, &grant.user, METHOD, vec![subject])?;
         if fresh == ReadConsistency::Local {

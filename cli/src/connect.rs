@@ -7,6 +7,8 @@ use clap::Args;
 use mareedb_client::{Client, Connection, Credentials, Security};
 use mareedb_config::{ADMIN_SOCKET, Config, TlsMode};
 use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::OnceLock;
 
 /// Name of the CA file that `cert install` writes next to the node's certificate.
 pub const CA_FILE: &str = "ca.pem";
@@ -28,6 +30,9 @@ pub struct Options {
     /// MAREEDB_CREDENTIALS.
     #[arg(long, global = true, value_name = "FILE")]
     credentials: Option<PathBuf>,
+    /// The response to the prompt for a password, once it has been shown.
+    #[arg(skip)]
+    typed_password: OnceLock<Option<String>>,
 }
 
 /// The kind of access that a command needs.
@@ -65,9 +70,20 @@ impl Options {
         };
         let mut all = given.or(Credentials::find(self.credentials.as_deref()).map_err(usage)?);
         if let (Some(user), None) = (&all.user, &all.password) {
-            all.password = password::prompt(&format!("Password for {user}: "));
+            all.password = self.typed_password.get_or_init(|| password::prompt(&format!("Password for {user}: "))).clone();
         }
         Ok(all)
+    }
+
+    /// Passes these options to another run of this program, with the password if it has been typed.
+    pub fn pass_to(&self, command: &mut Command) {
+        for (option, path) in [("--ca", &self.ca), ("--cert", &self.cert), ("--credentials", &self.credentials)] {
+            if let Some(path) = path {
+                command.arg(option).arg(Path::new(".").join(path));
+            }
+        }
+        command.args(self.login.iter().map(|user| format!("--login={user}")));
+        command.envs(self.typed_password.get().into_iter().flatten().map(|password| ("MAREEDB_PASSWORD", password)));
     }
 
     /// Returns the TLS settings and credentials for connecting to `target`, and the admin socket if the command may use

@@ -172,6 +172,7 @@ impl Command {
         match self {
             Tamperlock(tamperlock::Command::Receipt(_)) => AccessKind::Keys,
             Command::Import(import) if import.is_restore() => AccessKind::Administration,
+            Command::EtcdFence(_) => AccessKind::Administration,
             Auth(_) | Backup(_) | Cert(_) | Cluster(_) | Debug(_) | Doctor | Licence(_) | Node(_) | Partition(_)
             | Restore(_) | Role(_) | Tamperlock(_) | User(_) => AccessKind::Administration,
             _ => AccessKind::Keys,
@@ -308,6 +309,14 @@ async fn run(cli: Cli) -> Result<Exit, Failure> {
     };
     let connect = || -> Result<Connection, Failure> { Ok(connect_with_socket()?.0) };
     let connect_bulk = || Ok(connect()?.with_timeout(cli.timeout.unwrap_or(BULK_TIMEOUT)));
+    let pass_options = |command: &mut std::process::Command| {
+        command.args(cli.endpoint.iter().map(|endpoint| format!("--endpoint={endpoint}")));
+        command.args(cli.timeout.map(|timeout| format!("--timeout={}ms", timeout.as_millis())));
+        if let Some(file) = file {
+            command.arg("--config").arg(Path::new(".").join(file));
+        }
+        cli.security.pass_to(command);
+    };
     let settings = file.unwrap_or(Path::new(config::FILE));
     // Diagnostic commands must work even if the configuration, or the disk that it is on, is broken.
     let lenient = async || {
@@ -332,8 +341,8 @@ async fn run(cli: Cli) -> Result<Exit, Failure> {
         Command::Backup(backup) => backup.run(connect_bulk, format).await,
         Command::Restore(restore) => restore.run(connect_bulk()?, format).await,
         Command::Export(export) => export.run(connect_bulk()?).await,
-        Command::Import(import) => Box::pin(import.run(connect_bulk()?, format)).await,
-        Command::EtcdFence(keeper) => keeper.run().await,
+        Command::Import(import) => Box::pin(import.run(connect_bulk()?, &pass_options, format)).await,
+        Command::EtcdFence(keeper) => Box::pin(keeper.run(connect_bulk())).await,
         Command::Cluster(command) => {
             let (connection, socket) = connect_with_socket()?;
             command.run(connection, socket, format).await

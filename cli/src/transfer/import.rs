@@ -1,7 +1,7 @@
 //! The `import` command, which validates the entire input and then writes it in multiple transactions.
 
 use super::file::{self, Entries, Entry};
-use super::{FileFormat, Space, etcd, snapshot};
+use super::{FileFormat, PassOptions, Space, etcd, snapshot};
 use crate::failure::{Exit, Failure};
 use crate::kv::bytes_of;
 use crate::output::{self, Format, readable};
@@ -375,7 +375,7 @@ impl Import {
         etcd::load::Options { is_dry_run: self.dry_run, replace: self.replace }
     }
 
-    pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
+    pub async fn run(self, connection: Connection, pass_options: PassOptions<'_>, format: Format) -> Result<Exit, Failure> {
         if let Some(path) = self.file.as_ref().filter(|_| self.is_restore()) {
             let options = self.load_options();
             return Box::pin(etcd::import_file(path, !self.skip_hash_check, connection, options, format)).await;
@@ -388,9 +388,14 @@ impl Import {
             let source = etcd::Source::connect(url, &self.access).await?;
             // Fail before the confirmation if etcd cannot be read.
             source.header().await.map_err(|status| source.explain(&status))?;
+            if self.follow.follow
+                && let Some(exit) = Box::pin(etcd::settle_earlier(&source, &connection, format)).await?
+            {
+                return Ok(exit);
+            }
             let load = etcd::load::Load::prepare(connection, self.load_options(), format).await?;
             return match self.follow.follow {
-                true => Box::pin(etcd::follow(&source, &self.access, &load, &self.follow)).await,
+                true => Box::pin(etcd::follow(&source, (&self.access, pass_options), &load, &self.follow)).await,
                 false => Box::pin(etcd::migrate(&source, &load)).await,
             };
         }

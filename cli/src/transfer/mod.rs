@@ -6,7 +6,7 @@ mod file;
 mod import;
 mod snapshot;
 
-pub use etcd::{FenceKeeper, warn_if_disabled};
+pub use etcd::{FenceKeeper, PassOptions, warn_if_disabled};
 pub use export::Export;
 pub use file::json::write as json_line;
 pub use import::Import;

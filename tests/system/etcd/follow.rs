@@ -1,10 +1,11 @@
 //! Tests `import --follow` against a real etcd.
 
-use super::backup::{LEASE, contents, fill};
+use super::backup::{LEASE, contents, fill, native_client};
 use super::import::{cli_command, etcdctl, first_response, require_password};
 use super::{EtcdClient, await_etcd, bytes, etcd_cluster, pb, serving_etcd};
 use crate::support::real_etcd::RealEtcd;
 use crate::support::{TIMEOUT, kill_and_await_daemons, poll_until, test_cluster};
+use mareedb_client::backup::MirrorState;
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::process::{spawn_child, suspend};
 use mareedb_testbed::tls::Protection;
@@ -12,7 +13,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use std::io::{BufRead, BufReader, Write};
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::AsFd;
 use std::process::{Child, Stdio};
 use std::sync::Arc;
@@ -23,6 +25,16 @@ fn send(pid: u32, signal: Signal) {
     kill(Pid::from_raw(pid.cast_signed()), signal).unwrap();
 }
 
+/// Opens the standard input (0) or output (1) of the process that keeps the fence, which are pipes.
+fn pipe(keeper: u32, number: u8, writes: bool) -> File {
+    File::options().read(!writes).write(writes).open(format!("/proc/{keeper}/fd/{number}")).unwrap()
+}
+
+fn await_readable(pipe: &File) {
+    let mut readable = [PollFd::new(pipe.as_fd(), PollFlags::POLLIN)];
+    assert_eq!(poll(&mut readable, PollTimeout::try_from(TIMEOUT).unwrap()), Ok(1));
+}
+
 /// A running `import --follow`, which is killed when this is dropped.
 struct Import {
     child: Child,
@@ -31,6 +43,12 @@ struct Import {
 
 impl Import {
     async fn start(node: &Node, options: &[&str]) -> Import {
+        let mut import = Import::spawn(node, options);
+        import.await_report(|report| report["state"] == "following").await;
+        import
+    }
+
+    fn spawn(node: &Node, options: &[&str]) -> Import {
         let mut command = cli_command(node, &["import", "--space", "etcd", "--follow", "-o", "json"]);
         command.args(options).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = spawn_child(command).unwrap();
@@ -39,9 +57,7 @@ impl Import {
         std::thread::spawn(move || {
             lines.map_while(Result::ok).try_for_each(|line| sender.send(serde_json::from_str(&line).unwrap()))
         });
-        let mut import = Import { child, reports };
-        import.await_report(|report| report["state"] == "following").await;
-        import
+        Import { child, reports }
     }
 
     async fn await_report(&mut self, is_wanted: impl Fn(&Value) -> bool) -> Value {
@@ -73,13 +89,21 @@ impl Import {
         let keeper =
             std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap().trim().parse().unwrap();
         suspend(keeper).unwrap();
-        let commands = std::fs::File::open(format!("/proc/{keeper}/fd/0")).unwrap();
         send(pid, Signal::SIGUSR1);
-        let mut readable = [PollFd::new(commands.as_fd(), PollFlags::POLLIN)];
-        assert_eq!(poll(&mut readable, PollTimeout::try_from(TIMEOUT).unwrap()), Ok(1));
+        await_readable(&pipe(keeper, 0, false));
         suspend(pid).unwrap();
         send(keeper, Signal::SIGCONT);
         await_fence(real, true).await;
+        keeper
+    }
+
+    /// Requests the cut-over, and suspends the keeper before it reads that the last step is next. Returns its pid.
+    async fn hold_before_last_step(&self, real: &RealEtcd) -> u32 {
+        let keeper = self.suspend_behind_fence(real).await;
+        await_readable(&pipe(keeper, 1, false));
+        suspend(keeper).unwrap();
+        send(self.child.id(), Signal::SIGCONT);
+        await_readable(&pipe(keeper, 0, false));
         keeper
     }
 }
@@ -263,4 +287,78 @@ async fn an_interrupted_cut_over_lifts_its_fence_and_can_be_repeated() {
     await_etcd(&testbed).await;
     let last = EtcdClient::new(testbed.cluster.nodes[0].etcd()).get("last").await.unwrap();
     assert_eq!(last.unwrap().value, "write");
+}
+
+async fn await_exit(keeper: u32) {
+    let is_running = || std::fs::read_link(format!("/proc/{keeper}/fd/0")).is_ok();
+    poll_until(async || if is_running() { Err("the keeper still runs".to_owned()) } else { Ok(()) }).await;
+}
+
+/// RESTORE-5
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn at_most_one_side_accepts_writes_after_a_failure_in_the_last_step() {
+    let protected = serving_etcd(test_cluster(1, "").protected_by(Protection::Users));
+    let (Some(real), mut testbed) = tokio::join!(RealEtcd::start(), protected) else { return };
+    let (url, node) = (real.url(), &mut testbed.cluster.nodes[0]);
+    let options = ["--etcd", &url, "--fence", "--max-pause", "60s", "--replace", "--yes"];
+    require_password(&real);
+    let options = [&options[..], &["--etcd-user", "root"][..]].concat();
+    let put = async |node: &Node| EtcdClient::new(node.etcd()).put("client", "has moved").await;
+
+    // The import is killed just before its last step, so the keeper undoes the cut-over.
+    let import = Import::start(node, &options).await;
+    let keeper = import.hold_before_last_step(&real).await;
+    drop(import);
+    send(keeper, Signal::SIGCONT);
+    await_exit(keeper).await;
+    assert!(!is_fenced(&real) && put(node).await.is_err());
+
+    // The cluster fails in the last step, so the fence stays until the command is repeated.
+    let mut import = Import::start(node, &[&options[..], &["--timeout", "4s"][..]].concat()).await;
+    let keeper = import.hold_before_last_step(&real).await;
+    kill_and_await_daemons(node);
+    send(keeper, Signal::SIGCONT);
+    assert_eq!(import.await_report(|report| report["state"] == "failed").await["serving"], "unknown");
+    assert_ne!(import.exit_code().await, Some(0));
+    assert!(is_fenced(&real), "RESTORE-5: the cluster may have executed the last step");
+    node.start().unwrap();
+    poll_until(async || node.get_json("/v1/cluster").await).await;
+    let import = Import::start(node, &options).await;
+    assert!(!is_fenced(&real) && put(node).await.is_err());
+
+    // The import is killed after its last step. The test responds in place of the keeper, and takes away the command
+    // to keep the fence.
+    let keeper = import.hold_before_last_step(&real).await;
+    let mut commands = [0; "commit\nkeep\n".len()];
+    pipe(keeper, 1, true).write_all(b"done\n").unwrap();
+    pipe(keeper, 0, false).read_exact(&mut commands).unwrap();
+    pipe(keeper, 0, true).write_all(commands.strip_suffix(b"keep\n").unwrap()).unwrap();
+    drop(import);
+    send(keeper, Signal::SIGCONT);
+    await_exit(keeper).await;
+    let written = put(node).await.unwrap();
+    assert!(is_fenced(&real), "RESTORE-5: both sides accept writes");
+
+    // Repeating the command reports that, and replaces nothing.
+    let mut import = Import::spawn(node, &options);
+    assert_eq!(import.await_report(|report| report["state"] == "complete").await["serving"], "maree-db");
+    assert_eq!(import.exit_code().await, Some(0));
+    assert!(is_fenced(&real));
+    assert_eq!(EtcdClient::new(node.etcd()).get("client").await.unwrap().unwrap().mod_revision, written);
+}
+
+/// RESTORE-5
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_last_step_that_arrives_after_it_was_undone_has_no_effect() {
+    let testbed = etcd_cluster(1, "").await;
+    let (db, etcd) = (native_client(&testbed.cluster.nodes[0]), EtcdClient::new(testbed.cluster.nodes[0].etcd()));
+    assert_eq!(db.stop_etcd_mirror(1).await, Ok(MirrorState::Missing));
+    let mut mirror = db.mirror_etcd(1, false).await.unwrap();
+    assert_eq!(db.stop_etcd_mirror(2).await, Ok(MirrorState::Missing));
+    assert_eq!(db.stop_etcd_mirror(1).await, Ok(MirrorState::Unfinished));
+    assert!(mirror.finish(5, None).await.is_err() && etcd.put("a", "").await.is_err(), "RESTORE-5");
+    mirror.resume().await.unwrap();
+    assert_eq!(mirror.finish(5, None).await, Ok(5));
+    assert_eq!(db.stop_etcd_mirror(1).await, Ok(MirrorState::Complete(5)));
+    assert_eq!(db.stop_etcd_mirror(2).await, Ok(MirrorState::Missing));
 }

@@ -170,7 +170,7 @@ async fn a_rehearsal_is_replaced_only_with_permission_and_a_confirmation() {
     // An import that is interrupted after its deletion leaves nothing to be seen, even after a crash.
     let mut watch = target.watch(pb::WatchCreateRequest { key: bytes("b"), ..Default::default() }).await.unwrap();
     assert!(watch.next().await.created);
-    drop(native_client(node).mirror_etcd(true).await.unwrap());
+    drop(native_client(node).mirror_etcd(1, true).await.unwrap());
     assert!(watch.responses.message().await.is_err());
     let node = &mut testbed.cluster.nodes[0];
     crate::support::kill_and_await_daemons(node);

@@ -7,13 +7,14 @@ mod follow;
 mod from_file;
 pub(super) mod load;
 mod migrate;
+mod outcome;
 mod source;
 mod verifier;
 
 pub(super) use access::Access;
 pub(super) use accounts::warn_if_open;
-pub use fence::FenceKeeper;
-pub(super) use follow::{FollowOptions, follow};
+pub use fence::{FenceKeeper, PassOptions};
+pub(super) use follow::{FollowOptions, follow, settle_earlier};
 pub(super) use from_file::import_file;
 pub use load::warn_if_disabled;
 pub(super) use migrate::migrate;

@@ -294,7 +294,7 @@ impl Source {
 }
 
 /// The keys that one revision has changed, in the order of their events.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct RevisionKeys {
     keys: Vec<Bytes>,
     /// Their total size. Above [`LAST_KEYS_BYTES_MAX`], `keys` is incomplete.

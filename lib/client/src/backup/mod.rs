@@ -10,7 +10,7 @@ mod upload;
 
 pub use check::{Inspected, inspect, inspect_replacement};
 pub use etcd_import::{EtcdImport, ImportOptions};
-pub use etcd_mirror::EtcdMirror;
+pub use etcd_mirror::{EtcdMirror, MirrorState};
 pub use file::{Counts, FileError, Reader, Writer, is_partial};
 pub use lock::lock_idle_part;
 

@@ -89,8 +89,13 @@ impl<'a> Upload<'a> {
         target: Target,
         revision: u64,
     ) -> Result<Upload<'a>, Error> {
+        Ok(Upload::with_id(connection, new_id()?, target, revision))
+    }
+
+    /// Works like [`Upload::without_backup`], with a given id.
+    pub(super) fn with_id(connection: &'a Connection, id: Bytes, target: Target, revision: u64) -> Upload<'a> {
         let etcd = Some(v1::EtcdMoment { revision, data_bytes: 0 });
-        Ok(Upload::new(connection, &v1::BackupMoment { id: new_id()?, etcd, ..Default::default() }, target))
+        Upload::new(connection, &v1::BackupMoment { id, etcd, ..Default::default() }, target)
     }
 
     /// Returns the upload of another partition of the same restore.
@@ -177,6 +182,13 @@ impl<'a> Upload<'a> {
     pub(super) async fn begin(&mut self, policy: Bytes) -> Result<v1::RestoreResponse, Error> {
         let response = self.step(policy, 0, Vec::new(), false).await?;
         self.restored = response.records;
+        Ok(response)
+    }
+
+    /// Continues an import after the updates that the cluster has, without starting one. Returns its progress.
+    pub(super) async fn rejoin(&mut self) -> Result<v1::RestoreResponse, Error> {
+        let response = self.check(Bytes::new(), &[]).await?;
+        (self.restored, self.offered) = (response.records, response.records);
         Ok(response)
     }
 
@@ -271,12 +283,12 @@ impl<'a> Upload<'a> {
     }
 
     /// Completes the restore, after which the key space serves requests. Returns its revision.
-    pub(super) async fn finish(self) -> Result<u64, Error> {
+    pub(super) async fn finish(mut self) -> Result<u64, Error> {
         self.finish_after(None).await
     }
 
     /// Works like [`Upload::finish`] for an import, and names the keys that its last revision has changed.
-    pub(super) async fn finish_after(mut self, last_keys: Option<Vec<Bytes>>) -> Result<u64, Error> {
+    pub(super) async fn finish_after(&mut self, last_keys: Option<Vec<Bytes>>) -> Result<u64, Error> {
         self.flush().await?;
         let last_keys = last_keys.map(|keys| v1::EtcdRevisionKeys { keys });
         let request = v1::RestoreRequest { first: self.restored, last: true, last_keys, ..Default::default() };

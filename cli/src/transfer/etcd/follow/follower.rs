@@ -11,6 +11,7 @@
 use super::report::Report;
 use crate::failure::Failure;
 use crate::transfer::etcd::load::{key_record, lease_record};
+use crate::transfer::etcd::outcome::ImportId;
 use crate::transfer::etcd::source::{LEASE_QUERIES, Lease, REQUEST_TIMEOUT, RevisionKeys, Scan, Source};
 use bytes::Bytes;
 use mareedb_api::etcd::{Event, KeyValue, WatchResponse};
@@ -59,7 +60,7 @@ fn checksum(pair: &KeyValue) -> u128 {
 /// The leases in the copy. A watch does not report leases, so they are listed periodically.
 #[derive(Default)]
 struct Leases {
-    /// Whether each lease has been read from etcd, as opposed to being a placeholder.
+    /// Whether each lease has the whole TTL that etcd has reported, as opposed to a placeholder or a remaining time.
     is_read: HashMap<i64, bool>,
     /// The leases that etcd's last list lacks, and to which no key has been attached since.
     ended: HashSet<i64>,
@@ -68,6 +69,7 @@ struct Leases {
 /// A copy of an etcd in an unfinished import.
 pub(super) struct Follower<'a> {
     source: &'a Source,
+    pub(super) id: ImportId,
     mirror: EtcdMirror<'a>,
     report: &'a Report,
     cluster_id: u64,
@@ -92,7 +94,7 @@ impl<'a> Follower<'a> {
     pub(super) async fn new(
         source: &'a Source,
         (cluster_id, scan): (u64, Scan<'a>),
-        mirror: EtcdMirror<'a>,
+        (id, mirror): (ImportId, EtcdMirror<'a>),
         report: &'a Report,
     ) -> Follower<'a> {
         let revision = scan.revision();
@@ -102,6 +104,7 @@ impl<'a> Follower<'a> {
         report.complete_at.set(Instant::now());
         Follower {
             source,
+            id,
             mirror,
             report,
             cluster_id,
@@ -297,16 +300,27 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Completes the import, and returns the revision of the key space. The leases get their remaining times, as far as
-    /// etcd reports them within [`LEASE_REFRESH_TIME`].
-    pub(super) async fn finish(mut self) -> Result<u64, Failure> {
-        let (deadline, revision) = (Instant::now() + LEASE_REFRESH_TIME, self.revision.cast_unsigned());
-        for chunk in Vec::from_iter(self.leases.is_read.into_keys()).chunks(LEASE_QUERIES) {
+    /// Works like [`Follower::synchronize`], and gives the leases their remaining times, as far as etcd reports them
+    /// within [`LEASE_REFRESH_TIME`]. The next synchronization gives them their whole TTLs again.
+    pub(super) async fn drain(&mut self) -> Result<EtcdImportTotals, Stop> {
+        let totals = self.synchronize().await?;
+        let deadline = Instant::now() + LEASE_REFRESH_TIME;
+        for chunk in Vec::from_iter(self.leases.is_read.keys().copied()).chunks(LEASE_QUERIES) {
             let Ok(Ok(leases)) = timeout_at(deadline, self.source.leases(chunk)).await else { break };
             for lease in leases {
-                self.mirror.push(Change::Put(lease_record(lease)), revision).await.map_err(Failure::rerunnable)?;
+                self.put_lease(lease, false).await?;
             }
         }
-        self.mirror.finish(revision, self.revision_keys.into_keys()).await.map_err(Failure::rerunnable)
+        if self.mirror.is_dirty() { self.flush().await } else { Ok(totals) }
+    }
+
+    /// Completes a drained import with a single request, and returns the revision of the key space.
+    pub(super) async fn finish(&mut self) -> Result<u64, mareedb_client::Error> {
+        self.mirror.finish(self.revision.cast_unsigned(), self.revision_keys.clone().into_keys()).await
+    }
+
+    /// Continues after [`Follower::finish`] has been undone.
+    pub(super) async fn resume(&mut self) -> Result<(), Failure> {
+        self.mirror.resume().await.map_err(Failure::rerunnable)
     }
 }

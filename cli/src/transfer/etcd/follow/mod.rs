@@ -1,21 +1,25 @@
 //! `import --follow`, which keeps a copy of a serving etcd up to date, and cuts over on request (ADR 67).
 
+mod ending;
 mod follower;
 mod report;
 mod request;
 
+pub use ending::settle_earlier;
+
 use super::accounts::Accounts;
-use super::fence::{self, Fence};
-use super::load::{INCOMPLETE, Load};
+use super::fence::{self, Fence, PassOptions};
+use super::load::Load;
+use super::outcome::{self, ImportId, Outcome};
 use super::{Access, Source};
 use crate::failure::{Exit, Failure};
-use crate::output::{self, Format, counted, readable};
+use crate::output::readable;
 use crate::process::until_signal;
 use bytes::Bytes;
 use clap::Args;
+use ending::Summary;
 use follower::{Follower, Stop};
 use mareedb_api::v1::EtcdImportTotals;
-use mareedb_api::v1::restore_request::Target;
 use report::{Report, State};
 use request::Requests;
 use std::pin::pin;
@@ -30,9 +34,8 @@ const LEASES_INTERVAL: Duration = Duration::from_secs(10);
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// Time for which no client may write before a cut-over without a fence.
 const QUIET_TIME: Duration = Duration::from_millis(500);
-/// Follows the error of the last step, which the cluster may have executed nevertheless.
-const UNCERTAIN: &str = "note: the cut-over has failed in its last step, so keep the clients on etcd. This cluster may \
-    serve an outdated\n      copy until you run the command again with --replace.\n";
+/// The time that the last step gets even if `--max-pause` is nearly over.
+const LAST_STEP_MIN: Duration = Duration::from_millis(500);
 
 /// Options for importing an etcd that is in use.
 #[derive(Args)]
@@ -43,7 +46,7 @@ pub struct FollowOptions {
     /// Make etcd reject writes from the cut-over on. Otherwise, stop its clients before you cut over.
     #[arg(long, requires = "follow")]
     fence: bool,
-    /// Lift the fence and keep following if the copy is not complete after this time.
+    /// Lift the fence and keep following if the cut-over is not complete after this time.
     #[arg(long, requires = "fence", value_name = "DURATION", default_value = "4s", value_parser = crate::duration)]
     max_pause: Duration,
 }
@@ -54,14 +57,6 @@ struct Drained {
     stopped_at: Instant,
 }
 
-/// The result of a cut-over.
-struct Summary {
-    totals: EtcdImportTotals,
-    revision: u64,
-    source_revision: i64,
-    pause: Duration,
-}
-
 /// One run of the command.
 struct Session<'a> {
     source: &'a Source,
@@ -70,6 +65,8 @@ struct Session<'a> {
     requests: Requests,
     fence: Option<&'a mut Fence>,
     max_pause: Duration,
+    /// Whether a last step has been sent and not undone.
+    may_be_complete: bool,
 }
 
 /// Returns whether a call to etcd may succeed later without a change of the command line.
@@ -81,29 +78,76 @@ impl<'a> Session<'a> {
     /// Starts an empty copy, in place of an unfinished one.
     async fn start_copy(&self, replace: bool) -> Result<Follower<'a>, Stop> {
         let position = (self.source.header().await?.cluster_id, self.source.scan(&Bytes::new()).await?);
-        let mirror = self.load.client.mirror_etcd(replace).await?;
-        Ok(Follower::new(self.source, position, mirror, self.report).await)
+        let id = ImportId::generate().map_err(Stop::Failed)?;
+        let mirror = self.load.client.mirror_etcd(id.0.into(), replace).await?;
+        Ok(Follower::new(self.source, position, (id, mirror), self.report).await)
     }
 
     /// Follows etcd through its outages and compactions, until a cut-over has stopped its writers.
-    async fn run(&mut self, mut follower: Follower<'a>) -> Result<(Follower<'a>, Drained), Failure> {
+    async fn run(&mut self, follower: &mut Follower<'a>) -> Result<Drained, Failure> {
         loop {
-            match Box::pin(self.follow(&mut follower)).await {
-                Ok(drained) => return Ok((follower, drained)),
-                Err(stop) => self.recover(&mut follower, stop).await?,
+            match Box::pin(self.follow(follower)).await {
+                Ok(drained) => return Ok(drained),
+                Err(stop) => self.recover(follower, stop).await?,
             }
         }
     }
 
-    /// Completes the import, and keeps the fence.
-    async fn complete(&mut self, follower: Follower<'a>, drained: Drained) -> Result<Summary, Failure> {
-        let (Drained { totals, stopped_at }, source_revision) = (drained, follower.revision());
-        let revision = follower.finish().await?;
-        let pause = stopped_at.elapsed();
+    /// Follows etcd until a cut-over has completed.
+    async fn run_to_end(&mut self, mut follower: Follower<'a>) -> Result<Summary, Failure> {
+        let report = self.report;
+        loop {
+            let following = Box::pin(async {
+                tokio::select! {
+                    result = self.run(&mut follower) => result,
+                    never = report.print_periodically() => never,
+                }
+            });
+            let drained = until_signal(following).await?;
+            // Signals have no effect during the last step, so that its outcome is reported.
+            if let Some(summary) = Box::pin(self.complete(&mut follower, drained)).await? {
+                return Ok(summary);
+            }
+        }
+    }
+
+    /// Executes the last step. Returns `None` if it was undone, so that etcd serves and the follower can continue.
+    ///
+    /// RESTORE-5: once that step is sent, the cluster may serve, and only the cluster can tell that it does not.
+    async fn complete(&mut self, follower: &mut Follower<'a>, drained: Drained) -> Result<Option<Summary>, Failure> {
+        let (Drained { totals, stopped_at }, mut limit) = (drained, self.load.client.connection().timeout());
+        if let Some(fence) = &mut self.fence {
+            fence.commit().await;
+            limit = self.max_pause.saturating_sub(stopped_at.elapsed()).max(LAST_STEP_MIN);
+        }
+        let finished = timeout(limit, follower.finish()).await;
+        let finished = finished.map_or(Err("it took too long".into()), |it| it.map_err(|error| error.to_string()));
+        let outcome = match finished {
+            Ok(revision) => Outcome::Complete(revision),
+            Err(_) => outcome::settle(&self.load.client, follower.id).await,
+        };
+        let (pause, source_revision) = (stopped_at.elapsed(), follower.revision());
+        let result = match outcome {
+            Outcome::Undone => {
+                if let Some(fence) = &mut self.fence {
+                    fence.lift(follower.id).await.map_err(|reason| fence::still_fenced(self.source, &reason))?;
+                }
+                follower.resume().await?;
+                self.requests.clear();
+                let cause = finished.err().unwrap_or_default();
+                let reason = format!("not cut over, so etcd still serves: the last step was undone: {cause}");
+                self.report.enter(State::Following, Some(&reason));
+                return Ok(None);
+            }
+            Outcome::Complete(revision) => Ok(Some(Summary { totals, revision, source_revision, pause })),
+            Outcome::Foreign => Err(Failure::Local("another client has abandoned or replaced the import".into())),
+            Outcome::Unknown(failure) => Err(failure),
+        };
+        self.may_be_complete = true;
         if let Some(fence) = &mut self.fence {
             fence.keep().await;
         }
-        Ok(Summary { totals, revision, source_revision, pause })
+        result
     }
 
     /// Waits until etcd responds again, and starts a new copy if the follower cannot continue.
@@ -187,7 +231,7 @@ impl<'a> Session<'a> {
         follower.synchronize().await?;
         let Some(fence) = &mut self.fence else {
             sleep_until(requested_at + QUIET_TIME).await;
-            let totals = follower.synchronize().await?;
+            let totals = follower.drain().await?;
             return Ok(match follower.last_written.take() {
                 None => Ok(Drained { totals, stopped_at: requested_at }),
                 Some(key) => {
@@ -195,9 +239,9 @@ impl<'a> Session<'a> {
                 }
             });
         };
-        let stopped_at = Instant::now();
-        let mut draining = pin!(follower.synchronize());
-        let (result, is_late) = match fence.raise().await {
+        let (id, stopped_at) = (follower.id, Instant::now());
+        let mut draining = pin!(follower.drain());
+        let (result, is_late) = match fence.raise(id).await {
             Err(reason) => (Ok(Err(format!("etcd could not be fenced: {reason}"))), false),
             Ok(()) => tokio::select! {
                 biased;
@@ -210,7 +254,7 @@ impl<'a> Session<'a> {
                 }
             },
         };
-        fence.lift().await.map_err(|reason| Stop::Failed(fence::still_fenced(self.source, &reason)))?;
+        fence.lift(id).await.map_err(|reason| Stop::Failed(fence::still_fenced(self.source, &reason)))?;
         if is_late {
             // Cancelling the follower within a step would lose changes.
             draining.await?;
@@ -219,101 +263,39 @@ impl<'a> Session<'a> {
     }
 }
 
-/// Returns whether etcd has a fence that belongs to an import which this one replaces.
-async fn has_obsolete_fence(source: &Source, load: &Load) -> Result<bool, Failure> {
-    if !fence::is_fenced(source).await {
-        return Ok(false);
-    }
-    let contents = load.client.key_space_contents(Target::EtcdImport).await.map_err(Failure::rerunnable)?;
-    let is_obsolete = contents.unfinished || load.options.replace.replace;
-    if !is_obsolete {
-        output::to_stderr(
-            "note: etcd rejects writes since an earlier cut-over. To undo that, run: etcdctl alarm disarm\n",
-        );
-    }
-    Ok(is_obsolete)
-}
-
-/// Warns if a client has written to etcd after the revision that was imported. A fence does not rule that out, because
-/// a maintenance job may disarm all alarms.
-async fn warn_of_later_writes(source: &Source, imported: i64) {
-    let Ok(header) = source.header().await else { return };
-    if let Ok(Some(key)) = source.first_write(imported, header.revision).await {
-        output::to_stderr(&format!(
-            "warning: a client has written the key '{}' to etcd after the cut-over. This cluster lacks that write.\n",
-            readable(&key)
-        ));
-    }
-}
-
-fn print_summary(summary: &Summary, is_fenced: bool, accounts: &Accounts, format: Format) -> Result<Exit, Failure> {
-    let Summary { totals: EtcdImportTotals { keys, leases, .. }, revision, source_revision, pause } = summary;
-    let pause_ms = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
-    if format == Format::Json {
-        let document = serde_json::json!({
-            "state": "complete",
-            "keys": keys,
-            "leases": leases,
-            "revision": revision.to_string(),
-            "source_revision": source_revision.to_string(),
-            "pause_ms": pause_ms,
-            "fenced": is_fenced,
-            "account_commands": accounts.commands(),
-        });
-        return output::line(&document.to_string());
-    }
-    let etcd =
-        if is_fenced { "etcd rejects writes, but still serves reads and renews leases" } else { "etcd is unchanged" };
-    output::to_stderr(&format!("note: {etcd}. Move its clients now, and then stop it.\n"));
-    output::line(&format!(
-        "cut over in {pause_ms} ms with {} and {}; the etcd key space is at revision {revision}",
-        counted(*keys, "key"),
-        counted(*leases, "lease")
-    ))
-}
-
-/// Runs `import --etcd URL --space etcd --follow`.
-pub async fn follow(source: &Source, access: &Access, load: &Load, options: &FollowOptions) -> Result<Exit, Failure> {
+/// Runs `import --etcd URL --space etcd --follow`, after [`settle_earlier`].
+pub async fn follow(
+    source: &Source,
+    (access, pass_options): (&Access, PassOptions<'_>),
+    load: &Load,
+    options: &FollowOptions,
+) -> Result<Exit, Failure> {
     let (requests, report) = (Requests::listen()?, Report::new(load.format));
     let accounts = Accounts::read(source).await;
-    let has_obsolete_fence = has_obsolete_fence(source, load).await?;
-    let mut fence = if options.fence { Some(Fence::prepare(source, access).await?) } else { None };
+    let mut fence = if options.fence { Some(Fence::prepare(source, access, pass_options).await?) } else { None };
+    let (max_pause, may_be_complete) = (options.max_pause, false);
     let mut session =
-        Session { source, load, report: &report, requests, fence: fence.as_mut(), max_pause: options.max_pause };
+        Session { source, load, report: &report, requests, fence: fence.as_mut(), max_pause, may_be_complete };
     let follower = session.start_copy(load.options.replace.replace).await.map_err(|stop| match stop {
         Stop::Source(status) => source.explain(&status),
         Stop::Outdated(reason) => source.failure(&reason, "Run the command again."),
         Stop::Failed(failure) => failure,
     })?;
-    let work = Box::pin(async {
-        if has_obsolete_fence {
-            fence::lift(source).await.map_err(|status| fence::still_fenced(source, status.message()))?;
-            output::to_stderr("note: the fence of an earlier cut-over has been lifted, so etcd accepts writes again\n");
-        }
-        load.warn(&accounts).await;
-        request::print_instructions();
-        report.enter(State::Copying, None);
-        tokio::select! {
-            result = session.run(follower) => result,
-            never = report.print_periodically() => never,
-        }
-    });
-    let (result, note) = match until_signal(work).await {
-        // RESTORE-5: signals have no effect from here on. Once the last step is sent, the cluster may serve, and only
-        // its response tells whether the fence has to stay.
-        Ok((follower, drained)) => (Box::pin(session.complete(follower, drained)).await, UNCERTAIN),
-        Err(failure) => (Err(failure), INCOMPLETE),
-    };
+    load.warn(&accounts).await;
+    request::print_instructions();
+    report.enter(State::Copying, None);
+    let result = Box::pin(session.run_to_end(follower)).await;
+    let may_be_complete = session.may_be_complete;
     drop(session);
     let closed = match fence {
         Some(fence) => until_signal(fence.close(source)).await,
         None => Ok(()),
     };
     if result.is_err() {
-        output::to_stderr(note);
+        ending::print_failure(may_be_complete, options.fence, load.format);
         closed?;
     }
     let summary = result?;
-    warn_of_later_writes(source, summary.source_revision).await;
-    print_summary(&summary, options.fence, &accounts, load.format)
+    ending::warn_of_later_writes(source, summary.source_revision).await;
+    ending::print_summary(&summary, options.fence, &accounts, load.format)
 }

@@ -248,3 +248,38 @@ async fn overlapping_backups_do_not_delete_each_other() {
     assert!(run_ok(node, &command).contains("resumed after"));
     assert!(newest[0].exists());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_with_steps_in_flight_survives_the_loss_of_its_gateway() {
+    let ((_old, source), (new, db)) = tokio::join!(cluster(1, ""), cluster(3, ""));
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("backup");
+    for part in 0..24 {
+        let puts = (0..10).fold(source.txn(), |txn, number| txn.put(format!("{part}/{number}"), vec![part; 50_000]));
+        puts.await.unwrap();
+    }
+    source.backup(&path, None, |_, _| {}).await.unwrap();
+    let mut is_killed = false;
+    let kill_midway = |_: &v1::BackupMoment, counts: backup::Counts| {
+        if counts.keys > 120 && !std::mem::replace(&mut is_killed, true) {
+            let node = new.cluster.nodes.iter().find(|node| node.grpc() == db.connection().endpoint()).unwrap();
+            node.signal_daemon("gatewayd", Signal::SIGKILL).unwrap();
+        }
+    };
+    db.restore(&path, None, backup::Users::Restore, kill_midway).await.unwrap();
+    assert!(is_killed);
+    assert!(items(&db, 0).await == items(&source, 0).await, "the keys differ");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_later_line_of_an_import_wins_although_batches_overlap() {
+    let (dir, (testbed, db)) = (tempfile::tempdir().unwrap(), cluster(1, "").await);
+    let line = |key: String, value: &str| format!("{{\"key\": \"{key}\", \"value\": \"{value}\"}}\n");
+    // The first batch takes much longer to send than the second, which has the same key.
+    let large = (0..127).map(|number| line(format!("large/{number}"), &"v".repeat(4_000)));
+    let repeated = ["earlier", "later"].map(|value| line("repeated".into(), value));
+    let path = dir.path().join("input.jsonl");
+    std::fs::write(&path, String::from_iter(large.chain(repeated))).unwrap();
+    assert!(run_ok(&testbed.cluster.nodes[0], &["import", path.to_str().unwrap()]).contains("imported 129 keys"));
+    assert_eq!(db.get("repeated").await.unwrap().unwrap().value, "later");
+}

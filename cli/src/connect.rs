@@ -70,7 +70,8 @@ impl Options {
         };
         let mut all = given.or(Credentials::find(self.credentials.as_deref()).map_err(usage)?);
         if let (Some(user), None) = (&all.user, &all.password) {
-            all.password = self.typed_password.get_or_init(|| password::prompt(&format!("Password for {user}: "))).clone();
+            all.password =
+                self.typed_password.get_or_init(|| password::prompt(&format!("Password for {user}: "))).clone();
         }
         Ok(all)
     }

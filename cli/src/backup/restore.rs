@@ -116,24 +116,23 @@ impl Restore {
         let keeps_own_users =
             client.check_restore(&inspected, users).await.map_err(|error| check_failure(error, &inspected))?;
         self.replace.confirm()?;
-        let summary =
-            match client.restore_with(&path, secret.as_deref(), users, options, progress("restoring")).await {
-                Ok(summary) => summary,
-                Err(BackupError::File(error)) => return Err(file_failure(&input.name, &error)),
-                Err(BackupError::Cluster(error)) => {
-                    if !matches!(
-                        error.code(),
-                        Some(ErrorCode::PreconditionFailed | ErrorCode::Unauthenticated | ErrorCode::PermissionDenied)
-                    ) {
-                        let verb = if options.replace { "repeat" } else { "resume" };
-                        output::to_stderr(&format!(
-                            "note: the restore is incomplete. Run the same command to {verb} it. maree-db-cli cluster \
-                             status may show the cause.\n"
-                        ));
-                    }
-                    return Err(error.into());
+        let summary = match client.restore_with(&path, secret.as_deref(), users, options, progress("restoring")).await {
+            Ok(summary) => summary,
+            Err(BackupError::File(error)) => return Err(file_failure(&input.name, &error)),
+            Err(BackupError::Cluster(error)) => {
+                if !matches!(
+                    error.code(),
+                    Some(ErrorCode::PreconditionFailed | ErrorCode::Unauthenticated | ErrorCode::PermissionDenied)
+                ) {
+                    let verb = if options.replace { "repeat" } else { "resume" };
+                    output::to_stderr(&format!(
+                        "note: the restore is incomplete. Run the same command to {verb} it. maree-db-cli cluster \
+                         status may show the cause.\n"
+                    ));
                 }
-            };
+                return Err(error.into());
+            }
+        };
         if has_etcd {
             crate::transfer::warn_if_disabled(client.connection()).await;
         }

@@ -375,7 +375,12 @@ impl Import {
         etcd::load::Options { is_dry_run: self.dry_run, replace: self.replace }
     }
 
-    pub async fn run(self, connection: Connection, pass_options: PassOptions<'_>, format: Format) -> Result<Exit, Failure> {
+    pub async fn run(
+        self,
+        connection: Connection,
+        pass_options: PassOptions<'_>,
+        format: Format,
+    ) -> Result<Exit, Failure> {
         if let Some(path) = self.file.as_ref().filter(|_| self.is_restore()) {
             let options = self.load_options();
             return Box::pin(etcd::import_file(path, !self.skip_hash_check, connection, options, format)).await;

@@ -289,7 +289,10 @@ async fn an_interrupted_cut_over_lifts_its_fence_and_can_be_repeated() {
     assert_eq!(last.unwrap().value, "write");
 }
 
-async fn await_exit(keeper: u32) {
+/// Resumes the keeper of an import that has been killed, and waits until it has exited.
+async fn let_take_over(keeper: u32) {
+    // The kernel may have resumed it already, because its process group has been orphaned.
+    let _ = kill(Pid::from_raw(keeper.cast_signed()), Signal::SIGCONT);
     let is_running = || std::fs::read_link(format!("/proc/{keeper}/fd/0")).is_ok();
     poll_until(async || if is_running() { Err("the keeper still runs".to_owned()) } else { Ok(()) }).await;
 }
@@ -309,8 +312,7 @@ async fn at_most_one_side_accepts_writes_after_a_failure_in_the_last_step() {
     let import = Import::start(node, &options).await;
     let keeper = import.hold_before_last_step(&real).await;
     drop(import);
-    send(keeper, Signal::SIGCONT);
-    await_exit(keeper).await;
+    let_take_over(keeper).await;
     assert!(!is_fenced(&real) && put(node).await.is_err());
 
     // The cluster fails in the last step, so the fence stays until the command is repeated.
@@ -334,8 +336,7 @@ async fn at_most_one_side_accepts_writes_after_a_failure_in_the_last_step() {
     pipe(keeper, 0, false).read_exact(&mut commands).unwrap();
     pipe(keeper, 0, true).write_all(commands.strip_suffix(b"keep\n").unwrap()).unwrap();
     drop(import);
-    send(keeper, Signal::SIGCONT);
-    await_exit(keeper).await;
+    let_take_over(keeper).await;
     let written = put(node).await.unwrap();
     assert!(is_fenced(&real), "RESTORE-5: both sides accept writes");
 

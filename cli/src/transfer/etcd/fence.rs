@@ -83,7 +83,7 @@ impl FenceKeeper {
         let (mut raised, mut may_complete) = (None, false);
         let next_command = || tokio::task::spawn_blocking(|| std::io::stdin().lines().next());
         while let Ok(Some(Ok(line))) = next_command().await {
-            let (command, argument) = line.split_once(' ').unwrap_or((&line, ""));
+            let (command, argument) = line.split_once(' ').unwrap_or((line.as_str(), ""));
             let result = match (command, argument.parse().map(ImportId)) {
                 // Clearing an alarm that does not exist needs the same permission as raising one.
                 ("check", _) => source.alarm(alarm(AlarmAction::Deactivate, UNUSED_MEMBER_ID)).await.map(drop),
@@ -144,7 +144,11 @@ pub(super) struct Fence {
 
 impl Fence {
     /// Starts the keeper, and checks that it may raise alarms.
-    pub(super) async fn prepare(source: &Source, access: &Access, pass_options: PassOptions<'_>) -> Result<Fence, Failure> {
+    pub(super) async fn prepare(
+        source: &Source,
+        access: &Access,
+        pass_options: PassOptions<'_>,
+    ) -> Result<Fence, Failure> {
         let cannot_run = |error| Failure::cannot_run("the keeper of the fence", &error);
         let mut command = Command::new(std::env::current_exe().map_err(cannot_run)?);
         command

@@ -61,9 +61,9 @@ pub(super) async fn settle(client: &Client, id: ImportId) -> Outcome {
 }
 
 /// Tells the operator what to do about [`Outcome::Unknown`].
-pub(super) const UNKNOWN: &str = "note: it is not known whether the cut-over has completed, so Maree-DB may be serving. \
-    etcd stays fenced, and\n      rejects writes. Run the same command again: it either completes the cut-over or lifts \
-    the fence.\n";
+pub(super) const UNKNOWN: &str = "note: it is not known whether the cut-over has completed, so Maree-DB may be \
+    serving. etcd stays fenced,\n      and rejects writes. Run the same command again: it either completes the \
+    cut-over or lifts the fence.\n";
 
 /// Tells the operator what to do about [`Outcome::Foreign`].
 pub(super) const FOREIGN: &str = "note: etcd rejects writes because of a cut-over that this cluster has no record of. \

@@ -101,6 +101,9 @@ impl BackupService {
         let skipped = if target == Target::Etcd { LOST_REVISIONS_MAX } else { 0 };
         let revision = Revision(source.revision.saturating_add(skipped));
         if let Some(updates) = request.updates.filter(|_| !is_dry_run) {
+            if !exists {
+                return Err(ApiError::bad_request("the import has not been started"));
+            }
             return self.update_import(caller, (backup, request.first), updates, revision, deadline).await;
         }
         let is_start = is_dry_run || (request.first == 0 && records.is_empty() && !request.last);

@@ -45,6 +45,8 @@ impl Client {
         upload.describe().await?;
         upload.replaces = replace;
         upload.begin(Bytes::new()).await?;
+        // The dry run of a replacement would not report the progress.
+        upload.replaces = false;
         Ok(EtcdMirror { upload, batch: Vec::new(), batch_bytes: 0 })
     }
 

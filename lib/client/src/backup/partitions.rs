@@ -18,7 +18,11 @@ pub(super) struct Partitions<'a> {
 
 impl<'a> Partitions<'a> {
     /// Resumes the partitions at `boundaries`. Also returns the number of records that they have.
-    pub(super) async fn begin(first: Upload<'a>, boundaries: Vec<Bytes>, backup: &v1::BackupMoment) -> Result<(Partitions<'a>, u64), Error> {
+    pub(super) async fn begin(
+        first: Upload<'a>,
+        boundaries: Vec<Bytes>,
+        backup: &v1::BackupMoment,
+    ) -> Result<(Partitions<'a>, u64), Error> {
         let (mut all, mut records) = (vec![(first, false)], 0);
         for start in boundaries {
             let mut upload = all[0].0.for_partition(start);

@@ -71,7 +71,9 @@ pub(super) fn print_failure(may_be_complete: bool, is_fenced: bool, format: Form
             "note: etcd is unchanged, but it is not known whether Maree-DB serves its copy. Keep the clients on etcd, \
              and\n      run the command again with --replace.\n",
         ),
-        (false, _) => output::to_stderr(&format!("note: there was no cut-over, so keep the clients on etcd\n{INCOMPLETE}")),
+        (false, _) => {
+            output::to_stderr(&format!("note: there was no cut-over, so keep the clients on etcd\n{INCOMPLETE}"))
+        }
     }
     if format == Format::Json {
         let serving = if may_be_complete { "unknown" } else { "etcd" };

@@ -7,7 +7,7 @@
 //! once, in key order.
 //!
 //! The range of a table consists of whole prefixes, so that no long key stays in memory. All keys of a run that have
-//! one prefix are therefore in one table.
+//! one prefix are therefore in one table. Those that follow once it is full are its [`Overflow`].
 
 use crate::state::error::StoreError;
 use crate::state::keys;
@@ -23,6 +23,27 @@ const _: () =
     assert!(STORED_BYTES < u16::MAX as usize, "lsm-tree panics on a longer key, and a marker has another byte");
 const _: () =
     assert!(2 * keys::BOUND_BYTES_MAX + keys::EXTRA_BYTES <= PREFIX_BYTES, "released formats have no long keys");
+
+/// Replaces the prefix in the stored keys of an overflow. It follows every keyspace.
+pub(super) const OVERFLOW: &[u8] = b"\xffrest";
+/// Follows every stored key.
+pub(super) const END: &[u8] = b"\xff\xff";
+
+/// The keys that a full table has to take because they have the prefix of its last key. They are stored without that
+/// prefix, which would otherwise make the table's index grow by 65,000 bytes for each block.
+pub(super) struct Overflow {
+    pub(super) prefix: Slice,
+    first_ordinal: u32,
+}
+
+impl Overflow {
+    /// Returns the overflow that follows a stored key, or `None` if none can.
+    pub(super) fn after(stored: &[u8]) -> Option<Overflow> {
+        let (prefix, rest) = stored.split_at_checked(PREFIX_BYTES)?;
+        let first_ordinal = rest.first_chunk().map_or(Some(0), |last| u32::from_be_bytes(*last).checked_add(1))?;
+        Some(Overflow { prefix: prefix.into(), first_ordinal })
+    }
+}
 
 pub(super) fn is_long(key: &[u8]) -> bool {
     key.len() > PREFIX_BYTES
@@ -50,8 +71,17 @@ pub(super) fn entry(key: Slice, value: Option<Slice>, seqno: u64) -> InternalVal
 }
 
 /// Returns the stored key of the long key that has this ordinal and the same prefix as `key`.
-pub(super) fn stored_key(key: &[u8], ordinal: u32) -> Vec<u8> {
-    [&key[..PREFIX_BYTES], &ordinal.to_be_bytes()].concat()
+pub(super) fn stored_key(key: &[u8], ordinal: u32, overflow: Option<&Overflow>) -> Vec<u8> {
+    let overflows = overflow.is_some_and(|it| ordinal >= it.first_ordinal && key.starts_with(&it.prefix));
+    [if overflows { OVERFLOW } else { &key[..PREFIX_BYTES] }, &ordinal.to_be_bytes()].concat()
+}
+
+/// Splits a stored long key or marker into its prefix and what follows that. Returns `None` for any other key.
+fn split<'a>(stored: &'a [u8], overflow: Option<&'a Overflow>) -> Option<(&'a [u8], &'a [u8])> {
+    if is_long(stored) {
+        return Some(stored.split_at(PREFIX_BYTES));
+    }
+    Some((&overflow?.prefix[..], stored.strip_prefix(OVERFLOW)?))
 }
 
 /// Returns the first ordinal for which `is_before` does not hold. Keys rarely share a prefix, so the search starts at 0.
@@ -74,12 +104,20 @@ pub(super) struct Encoder {
     /// The last prefix of full length, and the number of long keys that have it.
     last: Option<(Slice, u32)>,
     has_marker: bool,
+    overflow: Option<Overflow>,
 }
 
 impl Encoder {
     /// Returns whether the table has a key with the same prefix, so that it must also get this one.
     pub(super) fn has_prefix_of(&self, key: &[u8]) -> bool {
         self.last.as_ref().is_some_and(|(prefix, _)| key.starts_with(prefix))
+    }
+
+    /// Starts the overflow, unless it has started. Only keys with the last prefix may follow.
+    pub(super) fn start_overflow(&mut self) {
+        if self.overflow.is_none() {
+            self.overflow = self.last.clone().map(|(prefix, first_ordinal)| Overflow { prefix, first_ordinal });
+        }
     }
 
     /// Returns the stored form of the next entry, and a marker that must follow it.
@@ -98,7 +136,7 @@ impl Encoder {
         *count += 1;
         planted!(LongKeysUnordered => let ordinal = 2 * ordinal);
         let rest_bytes = u32::try_from(rest.len()).expect("a key has at most a few MiB").to_le_bytes();
-        let (stored, kind) = (stored_key(key, ordinal), [u8::from(is_tombstone)]);
+        let (stored, kind) = (stored_key(key, ordinal, self.overflow.as_ref()), [u8::from(is_tombstone)]);
         let value = [&kind[..], &rest_bytes[..], rest, &whole.value[..]].concat();
         let needs_marker = is_tombstone && !std::mem::replace(&mut self.has_marker, true);
         let marker = needs_marker.then(|| entry([&stored[..], &[0]].concat().into(), None, seqno));
@@ -107,30 +145,28 @@ impl Encoder {
 }
 
 /// Returns whether a stored entry is a marker, which readers skip.
-pub(super) fn is_marker(stored: &InternalValue) -> bool {
-    stored.key.user_key.len() == STORED_BYTES + 1
+pub(super) fn is_marker(stored: &InternalValue, overflow: Option<&Overflow>) -> bool {
+    split(&stored.key.user_key, overflow).is_some_and(|(_, ordinal)| ordinal.len() == size_of::<u32>() + 1)
 }
 
 /// Converts a stored entry back, or returns `None` if it is invalid.
-pub(super) fn decode(stored: InternalValue) -> Option<InternalValue> {
-    let key = &stored.key.user_key;
-    if !is_long(key) {
-        return Some(stored);
-    }
+pub(super) fn decode(stored: InternalValue, overflow: Option<&Overflow>) -> Option<InternalValue> {
+    let Some((prefix, ordinal)) = split(&stored.key.user_key, overflow) else { return Some(stored) };
     let (&[is_tombstone @ (0 | 1), rest_bytes @ ..], body) = stored.value.split_first_chunk::<5>()? else {
         return None;
     };
     let (rest, value) = body.split_at_checked(u32::from_le_bytes(rest_bytes) as usize)?;
     // The value is copied, so that it does not keep the large block in memory.
-    let (whole, value) =
-        (Slice::from([&key[..PREFIX_BYTES], rest].concat()), (is_tombstone == 0).then(|| Slice::from(value)));
-    (key.len() == STORED_BYTES && !rest.is_empty()).then(|| entry(whole, value, stored.key.seqno))
+    let (whole, value) = (Slice::from([prefix, rest].concat()), (is_tombstone == 0).then(|| Slice::from(value)));
+    (ordinal.len() == size_of::<u32>() && !rest.is_empty()).then(|| entry(whole, value, stored.key.seqno))
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::Engine;
     use super::super::compaction_horizon::CompactionHorizon;
+    use super::super::merge::Direction;
+    use super::super::table::{Layout, Table};
     use super::*;
     use bytes::Bytes;
     use mareedb_planted::{Fault, plant};
@@ -222,6 +258,67 @@ mod tests {
         assert_eq!(snapshot.range(Excluded(key(3, b"")), Excluded(key(4, &[2]))).count(), 6 + 1 + 2);
     }
 
+    /// Writes entries to tables that are full at `table_bytes`.
+    fn tables(engine: &Engine, entries: impl Iterator<Item = InternalValue>, table_bytes: u64) -> Vec<Table> {
+        let layout = Layout { table_bytes, fences: Vec::new(), is_pinned: &|_, _| false };
+        engine.tables.write(Box::new(entries.map(Ok)), &layout).unwrap()
+    }
+
+    /// SM-15
+    #[test]
+    fn an_overflow_is_read_like_other_keys_wherever_it_starts() {
+        let (dir, bounds) = (tempfile::tempdir().unwrap(), sorted_keys());
+        let engine = Engine::open(dir.path(), Arc::new(lsm_tree::Cache::with_capacity_bytes(32 << 20))).unwrap();
+        // The table has every other key with the first prefix. The third one is a tombstone.
+        let own = [1, 3, 5, 7];
+        let index = |it: Result<InternalValue, StoreError>| {
+            let it = it.unwrap();
+            let at = bounds.binary_search(&it.key.user_key.to_vec()).unwrap();
+            assert_eq!(it.key.is_tombstone(), at == 5);
+            at
+        };
+        for before_overflow in 1..=3 {
+            let entries = own.iter().map(|at| entry(bounds[*at].clone().into(), (*at != 5).then(|| "v".into()), 1));
+            let [table] = &tables(&engine, entries, before_overflow * PREFIX_BYTES as u64)[..] else { panic!() };
+            assert!(table.metadata.key_range.max().starts_with(OVERFLOW) && *table.last_key() == bounds[1]);
+            assert!(table.read_all().map(index).eq(own));
+            for (at, key) in bounds.iter().enumerate() {
+                let hash = lsm_tree::table::filter::standard_bloom::Builder::get_hash(key);
+                assert_eq!(table.find(key, hash).transpose().map(index), own.contains(&at).then_some(at));
+                for (bound, extra) in [(Included(Slice::from(&key[..])), 1), (Excluded(Slice::from(&key[..])), 0)] {
+                    let after = table.seek(bound.clone(), Direction::Forward).map(index);
+                    assert!(after.eq(own.into_iter().filter(|it| it + extra > at)), "key {at}");
+                    let before = table.seek(bound, Direction::Backward).map(index);
+                    assert!(before.eq(own.into_iter().rev().filter(|it| *it < at + extra)), "key {at}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn the_index_of_a_full_table_does_not_grow_with_the_prefix_of_further_keys() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Engine::open(dir.path(), Arc::new(lsm_tree::Cache::with_capacity_bytes(1 << 20))).unwrap();
+        let entries = (0..500_u32).map(|it| entry(key(1, &it.to_be_bytes()).into(), Some(vec![0; 5_000].into()), 1));
+        let [table] = &tables(&engine, entries, 1)[..] else { panic!("the keys should share a table") };
+        assert!((table.regions.index.unwrap().size() as usize) < 2 * PREFIX_BYTES);
+        assert_eq!(table.read_all().count(), 500);
+    }
+
+    #[test]
+    fn a_table_keeps_a_small_part_of_its_keys_in_memory_and_does_not_shrink_to_a_small_table() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Engine::open(dir.path(), Arc::new(lsm_tree::Cache::with_capacity_bytes(1 << 20))).unwrap();
+        for (key_bytes, total) in [(256, 2 << 20), (1_000, 2 << 20), (5_000, 4 << 20), (32_000, 16 << 20)] {
+            let key = |number: usize| [&vec![b'd'; key_bytes - 8][..], &number.to_be_bytes()].concat();
+            let entries = (0..total / key_bytes).map(|it| entry(key(it).into(), Some("v".into()), 1));
+            let [table] = &tables(&engine, entries, u64::MAX)[..] else { panic!("the keys should share a table") };
+            let (in_memory, on_disk) = (table.pinned_block_index_size(), table.metadata.file_size);
+            assert!(in_memory < total / 100, "{in_memory} bytes for keys of {key_bytes}");
+            assert!(on_disk > total as u64 / 8, "{on_disk} bytes for keys of {key_bytes}");
+        }
+    }
+
     #[test]
     fn the_stored_form_is_frozen() {
         let mut encoder = Encoder::default();
@@ -235,6 +332,10 @@ mod tests {
         let marker = Some(vec![1, 0, 0, 0, 1, 0]);
         assert_eq!(encode(key(1, b"b"), None), (vec![1, 0, 0, 0, 1], b"\x01\x01\0\0\0b".to_vec(), marker));
         assert_eq!(encode(key(2, b"a"), None), (vec![2, 0, 0, 0, 0], b"\x01\x01\0\0\0a".to_vec(), None));
+        encoder.start_overflow();
+        let (stored, _) = encoder.encode(entry(key(2, b"b").into(), Some("v".into()), 7));
+        assert_eq!(stored.key.user_key.to_vec(), b"\xffrest\0\0\0\x01");
+        assert_eq!(stored.value.to_vec(), b"\0\x01\0\0\0bv");
     }
 
     proptest! {
@@ -242,7 +343,7 @@ mod tests {
         fn arbitrary_stored_entries_are_decoded_or_rejected(
             ordinal in prop::collection::vec(0..3_u8, 1..7), value in prop::collection::vec(0..3_u8, 0..9),
         ) {
-            let decoded = decode(entry(key(1, &ordinal).into(), Some(value.into()), 7));
+            let decoded = decode(entry(key(1, &ordinal).into(), Some(value.into()), 7), None);
             prop_assert!(decoded.is_none_or(|whole| ordinal.len() == 4 && is_long(&whole.key.user_key)));
         }
     }

@@ -2,7 +2,7 @@
 
 use super::corruption;
 use super::file_list::ListedTable;
-use super::long_keys::{self, Encoder, is_long, is_marker};
+use super::long_keys::{self, Encoder, OVERFLOW, Overflow, is_long, is_marker};
 use super::merge::{Direction, Entries};
 use crate::state::error::StoreError;
 use lsm_tree::table::Writer;
@@ -18,13 +18,26 @@ use std::{fs, io};
 /// Maximum number of open table files per tree.
 const OPEN_MAX: usize = 512;
 
-/// The length from which a key is wide. The index has one key of each block, and a table keeps one key of each index
-/// partition in memory. A wide key would fill both, so it starts a table in which they are larger.
+/// The size of a block, and of an index partition, that ends with a key of up to [`SHORT_KEY_BYTES`].
+const BLOCK_BYTES: u32 = 4 << 10;
+const SHORT_KEY_BYTES: u32 = 256;
+/// The length from which a key is wide. It starts a table whose index is always partitioned.
 const WIDE_KEY_BYTES: usize = 32 << 10;
 const WIDE_BLOCK_BYTES: u32 = 1 << 20;
-const WIDE_PARTITION_BYTES: u32 = 256 << 10;
 /// The size of the other pairs after which such a table ends. A table that counts as small would be rewritten forever.
 const NARROW_BYTES_MAX: u64 = 6 << 20;
+
+/// Returns the sizes from which a block and an index partition end with this stored key. The index has the last key of
+/// each block, and a table keeps the last key of each partition in memory, so both sizes follow the key's length.
+fn block_sizes(key: &[u8]) -> (u32, u32) {
+    let bytes = u32::try_from(key.len()).expect("a stored key has less than 64 KiB");
+    match bytes {
+        ..=SHORT_KEY_BYTES => (BLOCK_BYTES, BLOCK_BYTES),
+        _ if key.len() >= WIDE_KEY_BYTES => (WIDE_BLOCK_BYTES, WIDE_BLOCK_BYTES),
+        // With more keys in a block, shared prefixes could make a full table count as small.
+        _ => ((8 * bytes).max(BLOCK_BYTES), (64 * bytes).min(WIDE_BLOCK_BYTES)),
+    }
+}
 
 /// The first keys of all families but the first. A family is a range of keyspaces that are written and dropped in a
 /// similar pattern. The large ones are changes, current versions and old versions.
@@ -51,6 +64,10 @@ pub(super) fn bytes<'a>(tables: impl IntoIterator<Item = &'a Table>) -> u64 {
     tables.into_iter().map(|table| table.metadata.file_size).sum()
 }
 
+fn invalid_key(path: &Path) -> StoreError {
+    corruption::damaged(path, "a long key is invalid")
+}
+
 pub(super) type Table = Arc<TableFile>;
 
 /// An open table.
@@ -58,6 +75,7 @@ pub(super) struct TableFile {
     inner: lsm_tree::Table,
     /// The prefixes of the first and the last key, which are those keys unless they are long.
     ends: [Slice; 2],
+    overflow: Option<Overflow>,
     /// The first damage that was found. Locating it reads the whole file.
     damage: OnceLock<String>,
     is_aged: AtomicBool,
@@ -102,10 +120,10 @@ impl TableFile {
     /// Converts a stored entry. Returns `None` if readers must skip it.
     fn decode(&self, stored: lsm_tree::Result<InternalValue>) -> Option<Result<InternalValue, StoreError>> {
         match stored {
-            Ok(stored) if !is_long(&stored.key.user_key) => Some(Ok(stored)),
-            Ok(stored) if is_marker(&stored) => None,
+            Ok(stored) if self.overflow.is_none() && !is_long(&stored.key.user_key) => Some(Ok(stored)),
+            Ok(stored) if is_marker(&stored, self.overflow.as_ref()) => None,
             Ok(stored) => {
-                Some(long_keys::decode(stored).ok_or_else(|| corruption::damaged(&self.path, "a long key is invalid")))
+                Some(long_keys::decode(stored, self.overflow.as_ref()).ok_or_else(|| invalid_key(&self.path)))
             }
             Err(error) => Some(Err(self.error(error))),
         }
@@ -115,7 +133,7 @@ impl TableFile {
     fn locate(&self, key: &[u8]) -> Result<(u32, Option<InternalValue>), StoreError> {
         let mut own = None;
         let ordinal = long_keys::search(|ordinal| {
-            let stored_key = long_keys::stored_key(key, ordinal);
+            let stored_key = long_keys::stored_key(key, ordinal, self.overflow.as_ref());
             let stored = self.get(&stored_key, u64::MAX, Builder::get_hash(&stored_key)).transpose();
             let Some(entry) = stored.and_then(|stored| self.decode(stored)).transpose()? else { return Ok(false) };
             let order = entry.key.user_key[..].cmp(key);
@@ -137,14 +155,20 @@ impl TableFile {
 
     /// Converts the start of a scan to a bound on the stored keys (SM-15).
     fn stored_bound(&self, from: Bound<Slice>, direction: Direction) -> Result<Bound<Slice>, StoreError> {
+        let overflow = self.overflow.as_ref();
         let (key, is_included) = match &from {
+            Bound::Included(key) | Bound::Excluded(key)
+                if overflow.is_some_and(|it| *long_keys::prefix(key) > *it.prefix) =>
+            {
+                return Ok(Bound::Excluded(long_keys::END.into()));
+            }
             Bound::Included(key) if is_long(key) => (key, true),
             Bound::Excluded(key) if is_long(key) => (key, false),
             _ => return Ok(from),
         };
         let ((before, own), is_forward) = (self.locate(key)?, direction == Direction::Forward);
-        let boundary =
-            long_keys::stored_key(key, before + u32::from(own.is_some() && is_included != is_forward)).into();
+        let ordinal = before + u32::from(own.is_some() && is_included != is_forward);
+        let boundary = long_keys::stored_key(key, ordinal, overflow).into();
         Ok(if is_forward { Bound::Included(boundary) } else { Bound::Excluded(boundary) })
     }
 
@@ -248,8 +272,16 @@ impl TableDir {
             return Err(corruption::damaged(&path, "file is a copy of another table"));
         }
         let range = &inner.metadata.key_range;
-        let ends = [range.min(), range.max()].map(|key| Slice::from(long_keys::prefix(key)));
-        Ok(Arc::new(TableFile { inner, ends, damage, is_aged: false.into() }))
+        let (mut ends, mut overflow) =
+            ([range.min(), range.max()].map(|key| Slice::from(long_keys::prefix(key))), None);
+        if range.max().starts_with(OVERFLOW) {
+            let last = inner.range(..Slice::from(OVERFLOW)).next_back().transpose();
+            let last = last.map_err(|error| corruption::table_error(error, &path, checksum, &damage))?;
+            let found = last.and_then(|last| Overflow::after(&last.key.user_key)).ok_or_else(|| invalid_key(&path))?;
+            ends[1] = found.prefix.clone();
+            overflow = Some(found);
+        }
+        Ok(Arc::new(TableFile { inner, ends, overflow, damage, is_aged: false.into() }))
     }
 
     /// Removes the tables that a crash has left behind.
@@ -280,14 +312,22 @@ impl TableDir {
                 }
                 if filling.is_wide {
                     // Without a restart at each key, shared prefixes could make a full table count as small.
-                    writer = writer.use_data_block_size(WIDE_BLOCK_BYTES).use_data_block_restart_interval(1);
-                    writer = writer.use_meta_partition_size(WIDE_PARTITION_BYTES);
+                    writer = writer.use_data_block_restart_interval(1);
                 }
+                let (mut sizes, mut fits) = ((BLOCK_BYTES, BLOCK_BYTES), true);
                 while let Some(entry) = next.take_if(|it| {
+                    fits = filling.add(it);
                     fence.is_none_or(|fence| it.key.user_key < *fence)
-                        && (filling.add(it) || encoder.has_prefix_of(&it.key.user_key))
+                        && (fits || encoder.has_prefix_of(&it.key.user_key))
                 }) {
+                    if !fits {
+                        encoder.start_overflow();
+                    }
                     let (stored, marker) = encoder.encode(entry);
+                    let wanted = block_sizes(&stored.key.user_key);
+                    if std::mem::replace(&mut sizes, wanted) != wanted {
+                        writer = writer.use_data_block_size(wanted.0).use_meta_partition_size(wanted.1);
+                    }
                     writer.write(stored).map_err(failed)?;
                     if let Some(marker) = marker {
                         writer.write(marker).map_err(failed)?;

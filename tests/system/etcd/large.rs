@@ -281,6 +281,41 @@ async fn etcd_21_large_requests_wait_for_memory_while_small_ones_are_served() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn etcd_21_lists_of_keys_with_a_long_common_prefix_wait_for_each_other() {
+    let testbed = etcd_cluster(1, LITTLE_MEMORY).await;
+    let client = EtcdClient::new(testbed.cluster.nodes[0].etcd());
+    let keys: Vec<_> = (10..18).map(|number| format!("big/{}{number}", "k".repeat(400_000))).collect();
+    for key in &keys {
+        client.put(key, "v").await.unwrap();
+    }
+    let (ascending, descending) = (range("big/"), sorted(SortOrder::Descend, SortTarget::Key, 0));
+    let is_complete = |list: &pb::RangeResponse, is_descending: bool| {
+        let mut found: Vec<_> = list.kvs.iter().map(|kv| &kv.key[..]).collect();
+        if is_descending {
+            found.reverse();
+        }
+        list.count == 8 && found.into_iter().eq(keys.iter().map(String::as_bytes))
+    };
+    let lists = join_all((0..12).map(async |number| {
+        let is_descending = number % 6 == 0;
+        let request = if is_descending { descending.clone() } else { ascending.clone() };
+        assert!(is_complete(client.kv().range(request).await.unwrap().get_ref(), is_descending));
+    }));
+    // These ranges need more positions together than the node has memory for.
+    let several = async {
+        let requests = [ascending.clone(), descending.clone(), ascending.clone()].map(RequestRange);
+        let responses = client.kv().txn(txn(requests)).await.unwrap().into_inner().responses;
+        assert_eq!(responses.len(), 3);
+        for (at, op) in responses.into_iter().enumerate() {
+            let Some(pb::response_op::Response::ResponseRange(list)) = op.response else { panic!("not a range") };
+            assert!(is_complete(&list, at == 1));
+        }
+    };
+    let all = tokio::time::timeout(TIMEOUT, async { tokio::join!(lists, Box::pin(several)) });
+    all.await.expect("the lists should not block each other");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn access_2_a_streamed_response_ends_with_its_permission() {
     let testbed = test_cluster(1, "");
     let ca = require_tls(&testbed);

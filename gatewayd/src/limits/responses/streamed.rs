@@ -1,7 +1,8 @@
 //! The memory of responses that are read and sent page by page. Requests wait for it in the order of their arrival.
 //!
 //! **Invariant.** ETCD-21: these waits cannot deadlock. A request waits for a sort, a frame and a page only in that
-//! order. Anything else that it holds meanwhile is spare memory, which never exceeds half of a pool.
+//! order. Anything else that it holds meanwhile is spare memory, which never exceeds half of a pool. The position of a
+//! scan among long keys counts as a sort.
 
 use super::capacity::ResponseCapacity;
 use super::client::{CLIENT, Connection};

@@ -274,7 +274,8 @@ impl List {
         loop {
             match &mut self.tail {
                 Some(Tail::Unread(rest)) if rest.left > 0 => {
-                    // ETCD-21: the order of these three waits matters.
+                    // ETCD-21: the order of these waits matters.
+                    rest.scan.wait_for_position(snapshot).await;
                     rest.sort(snapshot).await?;
                     let frame = snapshot.router.streams.frame(recipient).await;
                     let Batch { items, charge: page, .. } = rest.read(snapshot).await?;

@@ -139,6 +139,7 @@ impl Snapshot {
         let candidates = selection.candidates.min(if is_plain { selection.limit } else { u64::MAX });
         // `unkept` is the position of the first item that the list does not hold.
         let (mut list, mut matches, mut unkept) = (List::default(), 0, None);
+        let first = scan.clone();
         while !scan.is_done() {
             let only_counts = matches > selection.limit || (unkept.is_some() && filter.is_empty());
             let limit = if only_counts { 0 } else { candidates.saturating_sub(scan.count) };
@@ -163,6 +164,10 @@ impl Snapshot {
             } else if self.has_kept_enough() {
                 unkept = Some(scan.clone());
             }
+        }
+        // ETCD-21: a request has many lists, and must not hold the position of one while it waits for that of another.
+        if unkept.as_ref().is_some_and(Scan::holds_memory) {
+            (list, unkept) = (List::default(), Some(first));
         }
         if filter.is_empty() {
             matches = scan.count.min(selection.candidates);

@@ -1,10 +1,12 @@
 //! A cursor that reads a span in key order. A copy of it reads the same items again.
 
 use super::snapshot::{Batch, Snapshot};
+use crate::limits::responses::Charge;
 use crate::service::etcd::EtcdError;
 use crate::service::etcd::convert::PLACEHOLDER;
 use bytes::Bytes;
 use mareedb_api::keys::next_key;
+use mareedb_config::bounds::KEY_BYTES_MAX;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::Item;
 use mareedb_ipc::wire::stable::etcd::{PageQuery, Selection, Span, Step, lease_of};
@@ -102,6 +104,18 @@ pub(super) struct Wanted {
     pub(super) counts: bool,
 }
 
+/// The memory for a position that is longer than a native key. Only keys that share that many bytes lead to one.
+#[derive(Clone)]
+enum LongPosition {
+    Unneeded,
+    /// The last page ended at such a position, so it was dropped.
+    Needed,
+    /// The scan holds the memory until its end.
+    Reserved {
+        _memory: Arc<Charge>,
+    },
+}
+
 /// A position in a span.
 #[derive(Clone)]
 pub(crate) struct Scan {
@@ -112,6 +126,7 @@ pub(crate) struct Scan {
     /// The changes to apply on top of `revision`. Their results are read at the revision of the snapshot.
     earlier: Option<Earlier>,
     is_started: bool,
+    long_position: LongPosition,
     /// The number of keys before the position.
     pub(super) count: u64,
 }
@@ -119,7 +134,8 @@ pub(crate) struct Scan {
 impl Scan {
     pub(crate) fn new(span: &Span, revision: Option<Revision>) -> Scan {
         let Span { start, end } = span.clone();
-        Scan { next: Some(start), end, revision, earlier: None, is_started: false, count: 0 }
+        let long_position = LongPosition::Unneeded;
+        Scan { next: Some(start), end, revision, earlier: None, is_started: false, long_position, count: 0 }
     }
 
     /// Scans the keys as a step of a write saw them. `before` is the revision before that write.
@@ -135,6 +151,31 @@ impl Scan {
 
     pub(super) fn is_done(&self) -> bool {
         self.next.is_none()
+    }
+
+    /// Returns whether the scan holds memory for a long position.
+    pub(super) fn holds_memory(&self) -> bool {
+        matches!(self.long_position, LongPosition::Reserved { .. })
+    }
+
+    /// Lets the scan keep long positions in memory that its caller has reserved.
+    pub(super) fn use_callers_memory(&mut self) {
+        self.long_position = LongPosition::Reserved { _memory: Arc::default() };
+    }
+
+    pub(super) fn position_bytes(&self) -> usize {
+        self.next.as_ref().map_or(0, Bytes::len)
+    }
+
+    /// Waits for the memory of a long position, if the next page needs it. ETCD-21: that is memory for sorts, so a
+    /// caller must do this before it takes a frame.
+    pub(super) async fn wait_for_position(&mut self, snapshot: &mut Snapshot) {
+        if matches!(self.long_position, LongPosition::Needed) {
+            snapshot.hold(self.revision);
+            // The previous position exists until the next one has arrived. Boxed, because this is rare.
+            let memory = Box::pin(snapshot.router.streams.sort(2 * snapshot.router.budgets.largest_page)).await;
+            self.long_position = LongPosition::Reserved { _memory: Arc::new(memory) };
+        }
     }
 
     fn effect_from(&self, start: &Bytes) -> (Effect, Option<Bytes>) {
@@ -194,6 +235,7 @@ impl Scan {
 
     /// Reads the next page, which may be empty.
     pub(super) async fn read(&mut self, snapshot: &mut Snapshot, wanted: Wanted) -> Result<Batch, EtcdError> {
+        self.wait_for_position(snapshot).await;
         let Some(start) = self.next.take() else { return Ok(Batch::default()) };
         let (effect, boundary) = self.effect_from(&start);
         self.next = boundary.filter(|boundary| self.end.is_empty() || *boundary < self.end);
@@ -201,10 +243,22 @@ impl Scan {
             tokio::task::yield_now().await;
             return Ok(Batch::default());
         }
-        let span = Span { start, end: self.next.as_ref().unwrap_or(&self.end).clone() };
+        let span = Span { start: start.clone(), end: self.next.as_ref().unwrap_or(&self.end).clone() };
         let is_continued = std::mem::replace(&mut self.is_started, true);
         let mut batch = self.read_run(snapshot, (span, Vec::new(), effect), wanted, is_continued).await?;
-        self.next = batch.next.take().or(self.next.take());
+        let next = batch.next.take();
+        if next.as_ref().is_some_and(|next| next.len() > KEY_BYTES_MAX) && !self.holds_memory() {
+            // A page that was too small for its first item has not moved the position.
+            if next.as_ref() != Some(&start) {
+                self.long_position = LongPosition::Needed;
+            }
+            self.next = Some(start);
+            return Ok(Batch::default());
+        }
+        self.next = next.or(self.next.take());
+        if self.is_done() {
+            self.long_position = LongPosition::Unneeded;
+        }
         self.count += batch.count;
         Ok(batch)
     }

@@ -10,7 +10,6 @@ use crate::service::etcd::{EtcdError, EtcdService};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::RemoteHandle;
-use mareedb_config::bounds::KEY_BYTES_MAX;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::Item;
 use mareedb_ipc::wire::stable::etcd::{HOLD_MS, PageQuery, ScanQuery, Span};
@@ -152,18 +151,9 @@ impl Snapshot {
             items: page.items,
             value_bytes,
             count: page.count,
-            next: page.next.map(|next| self.charge_cursor(next)).transpose()?,
+            next: page.next,
             charge: charge.unwrap_or_default(),
         })
-    }
-
-    /// Makes a long cursor hold its memory. A scan keeps it while it waits for its turn.
-    fn charge_cursor(&self, cursor: Bytes) -> Result<Bytes, EtcdError> {
-        if cursor.len() <= KEY_BYTES_MAX {
-            return Ok(cursor);
-        }
-        let capacity = ResponseKind::Read.reserve_for_client(&self.router.response_bytes, cursor.len());
-        Ok(Charge::from(capacity.ok_or(EtcdError::TooManyRequests)?).attach(cursor.into()))
     }
 
     /// Reserves memory that belongs to a small response, without waiting.

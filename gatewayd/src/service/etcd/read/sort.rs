@@ -139,10 +139,16 @@ impl Sorter {
             None => self.memory.insert((snapshot.router.streams.sort(large_bytes).await, large_bytes)).1,
         };
         let (keys_only, ranks_min) = (self.selection.sort != SortBy::Value, usize::from(bytes_max == large_bytes));
+        if bytes_max == large_bytes {
+            // ETCD-21: a request that holds a sort must not wait for more of that memory.
+            scan.use_callers_memory();
+        }
         let (mut bytes, mut has_dropped) = (0, false);
         while !scan.is_done() && scan.count < self.selection.candidates && !(has_dropped && self.ranks.is_empty()) {
             let limit = self.selection.candidates - scan.count;
             let batch = scan.read(snapshot, Wanted { limit, keys_only, counts: false }).await?;
+            let bytes_max =
+                if bytes_max == large_bytes { bytes_max.saturating_sub(scan.position_bytes()) } else { bytes_max };
             for (item, value_bytes) in batch.with_value_bytes().filter(|(item, _)| filter.accepts(item)) {
                 let rank = self.rank(item, value_bytes);
                 // A dropped item may precede any item that follows the last rank, even if that one would fit.

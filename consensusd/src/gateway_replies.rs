@@ -2,18 +2,25 @@
 //!
 //! A restarted gatewayd reuses call numbers and could mistake a late reply for the reply to one of its own calls.
 //! Therefore, once its `Hello` arrives, no replies are sent to earlier calls.
+//!
+//! **Invariant.** CALL-2: large replies take at most the size of a ring, plus one reply, while they wait for gatewayd.
+//! Beyond that, a call gets an error after which gatewayd or its client retries. Waiting instead would stop a group from
+//! applying entries.
 
 use bytes::Bytes;
-use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::bft::Attested;
 use mareedb_ipc::wire::gateway::{FromConsensus, WriteSteps};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::members::MembersReply;
 use mareedb_ipc::wire::tamperlock::{ChainError, ChainReply};
+use mareedb_ipc::wire::{Encoded, Revision};
 use mareedb_ipc::{Outbox, PushError};
 use mareedb_planted::planted;
 use parking_lot::RwLock;
 use std::sync::Arc;
+
+/// A reply of up to this size is always queued. gatewayd limits the number of its calls.
+const SMALL_REPLY_BYTES: usize = 4 << 10;
 
 /// Sends replies and announcements to gatewayd. A reply returns on the link of its call. Link 0 is the client channel,
 /// and the others belong to gatewayd's workers.
@@ -68,6 +75,22 @@ impl GatewayReplies {
     }
 
     fn send_reply(&self, call: Call, message: &FromConsensus) -> Result<(), PushError> {
+        self.for_call(call, |outbox| outbox.push(message))
+    }
+
+    /// Like [`GatewayReplies::send_reply`], but rejects a large reply if the outbox is full.
+    fn send_repeatable_reply(&self, call: Call, message: &FromConsensus) -> Result<(), PushError> {
+        let message = Encoded::of(message);
+        let is_small = message.len() <= SMALL_REPLY_BYTES;
+        planted!(RepliesUnbounded => let is_small = true);
+        self.for_call(
+            call,
+            |outbox| if is_small { outbox.push_encoded(message) } else { outbox.try_push_encoded(message) },
+        )
+    }
+
+    /// Passes the outbox of a call to `push`, unless the call is from an earlier run.
+    fn for_call(&self, call: Call, push: impl FnOnce(&Outbox) -> Result<(), PushError>) -> Result<(), PushError> {
         let link = &self.links[call.link];
         let run = link.run.read();
         if call.run == *run {
@@ -75,7 +98,7 @@ impl GatewayReplies {
                 drop(run);
                 std::thread::yield_now();
             });
-            return link.outbox.push(message);
+            return push(&link.outbox);
         }
         Ok(())
     }
@@ -89,9 +112,11 @@ impl GatewayReplies {
     pub fn proposed_with_steps(&self, call: Call, result: Result<Bytes, ConsensusError>, steps: Option<WriteSteps>) {
         let number = call.number;
         let reply = |result, steps| FromConsensus::Proposed { call: number, result, steps };
-        if let Err(error) = self.send_reply(call, &reply(result, steps)) {
-            tracing::error!(%error, "dropped the outcome of a command");
-            // The command was applied even though its outcome cannot be delivered.
+        if let Err(error) = self.send_repeatable_reply(call, &reply(result, steps)) {
+            if error != PushError::Full {
+                tracing::error!(%error, "dropped the outcome of a command");
+            }
+            // The command was applied. gatewayd proposes it again, and gets the stored outcome (ONCE-1).
             let _ = self.send_reply(call, &reply(Err(ConsensusError::Uncertain), None));
         }
     }
@@ -116,16 +141,21 @@ impl GatewayReplies {
 
     /// Replies to `Chain`.
     pub fn chain(&self, call: Call, result: Result<ChainReply, ChainError>) {
-        let (number, result) = (call.number, result.map(Box::new));
-        let _ = self.send_reply(call, &FromConsensus::Chain { call: number, result });
+        let reply = |result| FromConsensus::Chain { call: call.number, result };
+        if self.send_repeatable_reply(call, &reply(result.map(Box::new))) == Err(PushError::Full) {
+            let _ = self.send_reply(call, &reply(Err(ChainError::Overloaded)));
+        }
     }
 
     /// Replies to `Attest`.
     pub fn attested(&self, call: Call, result: Result<Attested, ChainError>) {
         let reply = |result| FromConsensus::Attested { call: call.number, result };
-        if let Err(error) = self.send_reply(call, &reply(result.map(Box::new))) {
-            let _ = self.send_reply(call, &reply(Err(ChainError::Invalid(error.to_string()))));
-        }
+        let error = match self.send_repeatable_reply(call, &reply(result.map(Box::new))) {
+            Ok(()) => return,
+            Err(PushError::Full) => ChainError::Overloaded,
+            Err(error) => ChainError::Invalid(error.to_string()),
+        };
+        let _ = self.send_reply(call, &reply(Err(error)));
     }
 
     /// Replies to `Admin`.
@@ -159,6 +189,30 @@ mod tests {
         let (first, _) = receiver.try_recv::<FromConsensus>().unwrap().unwrap();
         assert_eq!(first, FromConsensus::ReadIndex { call: 7, result: Ok(2) });
         assert!(receiver.try_recv::<FromConsensus>().unwrap().is_none());
+    }
+
+    #[test]
+    fn call_2_large_outcomes_beyond_the_outbox_become_uncertain_and_small_ones_are_kept() {
+        let node = NodeInProcess::small("{}");
+        let mut sender = node.attach(Role::Consensus).sender(Role::Gateway, Channel::Client);
+        let mut receiver = node.attach(Role::Gateway).receiver(Role::Consensus, Channel::Client);
+        let outbox = Outbox::for_sender(&sender, || {});
+        let replies = GatewayReplies::new([outbox.clone()]);
+        let (large, small) = (Bytes::from(vec![1; sender.max_message() / 2]), Bytes::from("small"));
+        (0..100).for_each(|number| replies.proposed(replies.call(0, number), Ok(large.clone())));
+        replies.proposed(replies.call(0, 100), Ok(small.clone()));
+        let mut results = Vec::new();
+        while results.len() <= 100 {
+            outbox.flush(&mut sender).unwrap();
+            let (message, end) = receiver.try_recv::<FromConsensus>().unwrap().expect("each call should get a reply");
+            receiver.release(end);
+            let FromConsensus::Proposed { result, .. } = message else { panic!("{message:?}") };
+            results.push(result);
+        }
+        assert_eq!(results.pop(), Some(Ok(small)));
+        let delivered = results.iter().take_while(|result| result.is_ok()).count();
+        assert!(delivered > 0 && ((delivered - 1) * large.len()) as u64 <= sender.capacity(), "CALL-2: {delivered}");
+        assert!(results[delivered..].iter().all(|result| *result == Err(ConsensusError::Uncertain)));
     }
 
     #[test]

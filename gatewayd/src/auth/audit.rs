@@ -5,6 +5,7 @@
 //! aggregated so that one caller cannot fill the disk.
 
 use super::{AuditContext, Caller, Operation, Transport};
+use crate::limits::responses::record_when_final;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::Config;
 use mareedb_ipc::wire::stable::command::{OpResult, TxnResult};
@@ -171,7 +172,7 @@ fn code_of(rejection: Rejection) -> ErrorCode {
 
 /// The audit entry of an in-flight request. Its lines are written on drop, even if the client has disconnected.
 pub(crate) struct Entry<'a> {
-    audit: &'a Audit,
+    audit: &'a Arc<Audit>,
     line: Line,
     /// The subjects, each with its own outcome if that differs from the request's.
     subjects: Vec<(Subject, Option<&'static str>)>,
@@ -240,7 +241,13 @@ impl Drop for Entry<'_> {
                 }
                 self.audit.write_aggregated(line);
             } else {
-                self.audit.write(&line, None);
+                let audit = Arc::clone(self.audit);
+                record_when_final(move |error| {
+                    if let Some(error) = error {
+                        (line.outcome, line.revision) = (error.code.as_str().into(), None);
+                    }
+                    audit.write(&line, None);
+                });
             }
         }
     }
@@ -346,13 +353,13 @@ impl Audit {
     ///
     /// # Errors
     /// Returns NOT_READY if `audit.strict` is set and the log cannot be written.
-    pub(crate) fn begin(
-        &self,
+    pub(crate) fn begin<'a>(
+        self: &'a Arc<Self>,
         caller: &Caller,
         user: &str,
         call: &str,
         subjects: Vec<Subject>,
-    ) -> Result<Option<Box<Entry<'_>>>, ApiError> {
+    ) -> Result<Option<Box<Entry<'a>>>, ApiError> {
         if subjects.is_empty() {
             return Ok(None);
         }

@@ -61,6 +61,11 @@ impl Ledger {
         self.reserved.load(Ordering::Relaxed)
     }
 
+    #[cfg(test)]
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.first_limit.load(Ordering::SeqCst) > 0
+    }
+
     /// Reserves `bytes` regardless of any limit.
     pub(crate) fn add(&self, bytes: usize) {
         self.reserved.fetch_add(bytes, Ordering::SeqCst);

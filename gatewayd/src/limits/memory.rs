@@ -15,6 +15,13 @@ pub(crate) const PAGE_BYTES: usize = 1 << 20;
 pub(crate) const SMALL_BYTES: usize = 64 << 10;
 /// The number of large etcd requests that can wait for memory, unless their first windows would become too small.
 const WAITING_REQUESTS: usize = 2_500;
+/// An upper bound on the size of an item's numbers and field names in any encoding.
+pub(crate) const ITEM_OVERHEAD_BYTES: usize = 128;
+
+/// Returns the memory to reserve for data, which may be sent in base64.
+pub(crate) const fn with_encoding(bytes: usize) -> usize {
+    bytes / 2 * 3
+}
 
 fn size(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)

@@ -180,7 +180,7 @@ async fn versions(
             turn.wait(0).await?;
         }
         let request = v1::VersionsRequest { timeout_ms: turn.timeout_ms(), ..request.clone() };
-        let found = app.services.kv.versions(caller, request).await?;
+        let found = turn.attempt(std::pin::pin!(app.services.kv.versions(caller, request))).await?;
         let bytes = found.encoded_len();
         if !turn.cover(bytes) {
             continue;

@@ -121,7 +121,7 @@ pub struct Router {
     pub metrics: crate::telemetry::metrics::Metrics,
     /// Authentication and authorization state.
     pub access: crate::auth::Access,
-    pub(crate) audit: crate::auth::audit::Audit,
+    pub(crate) audit: Arc<crate::auth::audit::Audit>,
     pub(crate) disk_space: disk_space::DiskSpace,
     /// The highest revision that any partition has reported to this node.
     highest_seen: std::sync::atomic::AtomicU64,
@@ -210,7 +210,7 @@ impl Router {
             streams: StreamBudget::new(&budgets),
             budgets,
             access: crate::auth::Access::default(),
-            audit: crate::auth::audit::Audit::new(&config),
+            audit: Arc::new(crate::auth::audit::Audit::new(&config)),
             disk_space: disk_space::DiskSpace::default(),
             highest_seen: 0.into(),
             is_etcd_filled: false.into(),

@@ -6,6 +6,7 @@ use super::trace::Trace;
 use super::{AttemptError, Authorized, FORWARD_TIMEOUT, Leader, PartitionRef, RETRY_DELAY, Router};
 use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::limits::pauses::ConnectedAt;
+use crate::limits::responses::results;
 use crate::peer::frame::{Call, Reply};
 use crate::telemetry::metrics::Hop;
 use crate::text::display_key;
@@ -210,6 +211,11 @@ impl Router {
             };
             let result = timeout_at(deadline, attempt).await;
             let (attempt, error) = match result.unwrap_or_else(|_| Err(interrupted(&state))) {
+                // BODY-3: the session returns these results again once there is memory for them.
+                Ok((_, _, Outcome::Done(result))) if write.partition.is_none() && !results::cover(&result) => {
+                    drop(result);
+                    classify(AttemptError::Uncertain)
+                }
                 Ok((group, _, Outcome::Done(result))) => {
                     self.on_written(write, group, &result);
                     return Ok(result);
@@ -245,6 +251,7 @@ impl Router {
             trace.on_wait();
             self.wait_to_retry(RETRY_DELAY, deadline).await;
             // Boxed, because most writes need no retry.
+            Box::pin(results::wait(deadline)).await;
             allowed = Box::pin(self.allow_retry(write, deadline)).await;
         }
     }

@@ -1,6 +1,7 @@
-//! Tests that native reads and watches wait for memory instead of failing (BODY-2, WATCH-9).
+//! Tests that native reads and watches wait for memory instead of failing (BODY-2, BODY-3, WATCH-9).
 
 use super::cluster;
+use crate::security::audit::await_line;
 use crate::support::{TIMEOUT, call, metric, poll_until};
 use futures::future::join_all;
 use http::Method;
@@ -20,7 +21,9 @@ async fn write_large_values(db: &Client) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn body_2_large_reads_of_every_kind_wait_for_unread_responses_while_small_ones_pass() {
-    let (testbed, db) = cluster(1, LIMITS).await;
+    let dir = tempfile::tempdir().unwrap();
+    let audit = dir.path().join("audit.jsonl");
+    let (testbed, db) = cluster(1, &format!("{LIMITS}[audit]\nfile = '{}'\nprefixes = ['z']\n", audit.display())).await;
     let node = &testbed.cluster.nodes[0];
     write_large_values(&db).await;
     db.put("small", "1").await.unwrap();
@@ -78,6 +81,26 @@ async fn body_2_large_reads_of_every_kind_wait_for_unread_responses_while_small_
     assert!(lists.into_iter().all(|list| list.unwrap().items.len() >= 5));
     assert!(gets.into_iter().all(|item| item.unwrap().is_some()));
     assert_eq!(metric(node, "mareedb_answers_refused_total").await, refused, "a client has had to retry");
+
+    db.delete("z2").await.unwrap();
+    let lines = await_line(&audit, &[("call", "delete"), ("what", "z2")]).await;
+    let gets = lines.iter().filter(|line| line["call"] == "get");
+    assert_eq!(gets.count(), 8, "a get that is repeated should be audited once");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn body_3_a_burst_of_writes_gets_results_that_exceed_the_budget_and_each_is_applied_once() {
+    const WRITES: usize = 100;
+    let (testbed, db) = cluster(1, LIMITS).await;
+    let node = &testbed.cluster.nodes[0];
+    write_large_values(&db).await;
+    // The node cannot know the size of these results in advance.
+    let body = r#"{"success":[{"put":{"key":"b","value":"1"}},{"range":{"prefix":"a","limit":1}}]}"#;
+    let txn = || call(node, Method::POST, "/v1/txn?encoding=utf8&timeout_ms=50000", &[], body.as_bytes());
+    for response in join_all((0..WRITES).map(|_| txn())).await {
+        assert!(response.status == 200 && response.body.len() >= VALUE_BYTES, "{}", response.status);
+    }
+    assert_eq!(db.get("b").await.unwrap().unwrap().version, WRITES as u64);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

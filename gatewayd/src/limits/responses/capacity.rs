@@ -33,6 +33,12 @@ fn current_connection() -> Arc<Connection> {
     CLIENT.try_with(|client| client.connection.clone()).unwrap_or_default()
 }
 
+/// Returns the total up to which the results of transactions may fill the budget. It lies between the limits for
+/// starting a transaction and for status responses.
+fn outcome_limit(budget: &ByteBudget) -> usize {
+    budget.max() / 4 * 7
+}
+
 impl ResponseKind {
     /// Returns the total up to which a response of `bytes` may fill the budget.
     fn limit(self, budget: &ByteBudget, bytes: usize) -> usize {
@@ -91,17 +97,28 @@ impl ResponseCapacity {
         (bytes <= budget.max() / SHARES && capacity.cover_within(bytes, budget.max() / 2)).then_some(capacity)
     }
 
-    /// Reserves capacity for a transaction's result, which passes the queues and may exceed its connection's share. The
-    /// limit lies between those for starting a transaction and for status responses.
+    /// Reserves capacity for a transaction's result, which passes the queues and may exceed its connection's share.
     pub(super) fn for_outcome(budget: &Arc<ByteBudget>, bytes: usize) -> Option<ResponseCapacity> {
-        let mut capacity = ResponseCapacity::empty(ResponseKind::Read, budget, current_connection());
         let bytes = bytes.saturating_add(OVERHEAD_BYTES);
-        if !budget.ledger.add_unless_above(bytes, budget.max() / 4 * 7) {
-            return None;
-        }
+        budget
+            .ledger
+            .add_unless_above(bytes, outcome_limit(budget))
+            .then(|| ResponseCapacity::of_outcome(budget, bytes))
+    }
+
+    /// Waits for the capacity of a transaction's result. Only status responses and other such results go first.
+    pub(super) async fn for_outcome_in_turn(budget: &Arc<ByteBudget>, bytes: usize) -> ResponseCapacity {
+        let bytes = bytes.saturating_add(OVERHEAD_BYTES);
+        budget.holders.wait_evicting(budget.ledger.reserve_in_turn(bytes, outcome_limit(budget))).await.keep();
+        ResponseCapacity::of_outcome(budget, bytes)
+    }
+
+    /// Takes over `bytes` that have been reserved in the budget, but not in the connection's share.
+    fn of_outcome(budget: &Arc<ByteBudget>, bytes: usize) -> ResponseCapacity {
+        let mut capacity = ResponseCapacity::empty(ResponseKind::Read, budget, current_connection());
         capacity.connection.share.add(bytes);
         capacity.bytes = bytes;
-        Some(capacity)
+        capacity
     }
 
     /// Waits for the capacity of a read, first in the queue of its connection and then in that of the node.

@@ -13,6 +13,8 @@ mod body;
 mod capacity;
 mod client;
 mod holders;
+mod records;
+pub(crate) mod results;
 mod streamed;
 #[cfg(test)]
 mod tests;
@@ -26,6 +28,7 @@ pub(crate) use capacity::{ResponseCapacity, wait_for_capacity};
 pub(crate) use client::stall_deadline;
 pub use client::{ClientResponses, OpenRequest};
 pub(crate) use holders::Holders;
+pub(crate) use records::record_when_final;
 pub(crate) use streamed::{Charge, Recipient, StreamBudget};
 pub(crate) use turn::{Charged, Turn};
 pub use watchdog::{StreamExecutor, Watchdog};

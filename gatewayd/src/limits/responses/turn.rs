@@ -3,12 +3,13 @@
 //! **Invariant.** BODY-2: a request holds neither memory nor an admission slot while it waits, and only a small
 //! response can pass it. A result that does not fit is therefore dropped, and read again once it is the request's turn.
 
-use super::body::CHUNK_BYTES;
 use super::capacity::{ResponseCapacity, ResponseKind, wait_for_capacity};
 use super::no_capacity;
+use super::records::Records;
 use crate::limits::byte_budget::ByteBudget;
 use mareedb_api::ApiError;
 use prost::Message;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -35,11 +36,12 @@ pub(crate) struct Turn<'a> {
     capacity: Option<ResponseCapacity>,
     /// The size of the last result, if it did not fit.
     missed_bytes: Option<usize>,
+    records: Records,
 }
 
 impl<'a> Turn<'a> {
     pub(crate) fn new(budget: &'a Arc<ByteBudget>, places: &'a Semaphore, deadline: Instant) -> Turn<'a> {
-        Turn { budget, places, deadline, capacity: None, missed_bytes: None }
+        Turn { budget, places, deadline, capacity: None, missed_bytes: None, records: Records::default() }
     }
 
     pub(crate) fn deadline(&self) -> Instant {
@@ -72,16 +74,9 @@ impl<'a> Turn<'a> {
         self.capacity.is_some()
     }
 
-    /// Charges a result like [`Self::cover`], but fails only if it is large and the budget is far exceeded. This is for
-    /// transactions that may have written.
-    pub(crate) fn cover_outcome(&mut self, bytes: usize) -> bool {
-        if bytes <= CHUNK_BYTES || self.capacity.as_ref().is_some_and(|capacity| capacity.covers(bytes)) {
-            return true;
-        }
-        self.release();
-        self.capacity = ResponseCapacity::for_outcome(self.budget, bytes);
-        self.missed_bytes = self.capacity.is_none().then_some(bytes);
-        self.capacity.is_some()
+    /// Runs a read whose result may be dropped. Its audit records are written only if no [wait](Self::wait) follows.
+    pub(crate) fn attempt<F: Future>(&mut self, read: Pin<&mut F>) -> impl Future<Output = F::Output> {
+        self.records.collect(read)
     }
 
     /// Returns whether the last result did not fit.
@@ -102,18 +97,19 @@ impl<'a> Turn<'a> {
         self.release();
         let bytes = bytes.max(self.missed_bytes.take().unwrap_or(0));
         self.capacity = ResponseKind::Read.reserve_for_client(self.budget, bytes);
-        if self.capacity.is_some() {
-            return Ok(());
-        }
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        let until = self.deadline - left / EXECUTION_DIVISOR;
-        if let Ok(_place) = self.places.try_acquire() {
+        if self.capacity.is_none()
+            && let Ok(_place) = self.places.try_acquire()
+        {
+            let left = self.deadline.saturating_duration_since(Instant::now());
+            let until = self.deadline - left / EXECUTION_DIVISOR;
             self.capacity = wait_for_capacity(self.budget, bytes, until).await;
         }
         if self.capacity.is_none() {
             self.budget.count_rejection();
+            self.records.fail(&no_capacity());
             return Err(no_capacity());
         }
+        self.records.discard();
         Ok(())
     }
 
@@ -126,13 +122,19 @@ impl<'a> Turn<'a> {
         read: impl Fn(u64) -> F,
     ) -> Result<Charged<T>, ApiError> {
         loop {
-            let response = read(self.timeout_ms()).await?;
+            let timeout_ms = self.timeout_ms();
+            let response = self.attempt(pin!(read(timeout_ms))).await?;
             if self.cover(response.encoded_len()) {
                 return Ok(self.finish(response));
             }
             drop(response);
             self.wait(0).await?;
         }
+    }
+
+    /// Returns the capacity that the request holds.
+    pub(crate) fn into_capacity(self) -> Option<ResponseCapacity> {
+        self.capacity
     }
 
     /// Hands the capacity over to the response.

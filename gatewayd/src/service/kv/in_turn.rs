@@ -3,25 +3,18 @@
 use super::txn::is_historical_read;
 use super::{KvService, Page};
 use crate::auth::Caller;
-use crate::limits::memory::SMALL_BYTES;
-use crate::limits::responses::{Charged, Turn};
+use crate::limits::memory::{ITEM_OVERHEAD_BYTES, SMALL_BYTES, with_encoding};
+use crate::limits::responses::{Charged, Turn, results};
 use mareedb_api::v1::op::Op;
-use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_api::{ApiError, v1};
 use mareedb_config::bounds::OUTCOME_BYTES_MAX;
 use prost::Message;
 use std::pin::pin;
 
-/// An upper bound on the size of an item's numbers and field names in any encoding.
-const ITEM_OVERHEAD_BYTES: usize = 128;
 /// The size of the page that tries whether a range is small. It leaves room for its encoding in a small response.
 const TRIAL_BYTES: u32 = 32 << 10;
 
 const _: () = assert!(with_encoding(TRIAL_BYTES as usize) < SMALL_BYTES);
-
-/// Returns the memory to reserve for data, which may be sent in base64.
-const fn with_encoding(bytes: usize) -> usize {
-    bytes / 2 * 3
-}
 
 /// How a transaction gets the memory for its response.
 #[derive(Debug, PartialEq, Eq)]
@@ -37,16 +30,6 @@ enum Plan {
 
 fn is_read(op: &v1::Op) -> bool {
     matches!(op.op, Some(Op::Get(_) | Op::Range(_) | Op::Count(_)))
-}
-
-/// Returns the error for a transaction that was applied at `revision`, but whose results are lost.
-fn results_dropped(revision: u64) -> ApiError {
-    let message = format!(
-        "the transaction was applied at revision {revision}, but its results were dropped, because unread responses \
-         have exceeded this node's memory limit"
-    );
-    ApiError::new(ErrorCode::OutcomeUnknown, message)
-        .with_remedy("Read the keys separately. Do not retry the transaction unless it had an idempotency key.")
 }
 
 fn plan(request: &v1::TxnRequest) -> Plan {
@@ -98,7 +81,8 @@ impl KvService {
             }
             let is_trial = !turn.take_spare(largest);
             let max_bytes = if is_trial { TRIAL_BYTES.min(full_bytes / 2) } else { full_bytes };
-            let page = self.read_page(caller, request, (limit, max_bytes), turn.deadline()).await?;
+            let deadline = turn.deadline();
+            let page = turn.attempt(pin!(self.read_page(caller, request, (limit, max_bytes), deadline))).await?;
             let bytes = with_encoding(page.items.iter().map(Message::encoded_len).sum());
             must_wait = (is_trial && page.is_full) || !turn.cover(bytes);
             if !must_wait {
@@ -134,44 +118,20 @@ impl KvService {
             Plan::Reserve(bytes) => bytes,
             Plan::Admit => with_encoding(self.expected_result_bytes(&request)),
         };
-        // Once the transaction has written, no error may claim that it had no effect.
-        let mut applied_at: Option<u64> = None;
-        loop {
-            let response = self.attempt_txn(caller, &request, bytes, &mut turn).await;
-            let dropped = |revision| ApiError { retryable: true, ..results_dropped(revision) };
-            let response = response.map_err(|error| applied_at.map_or(error, dropped))?;
-            if turn.cover_outcome(with_encoding(response.encoded_len())) {
-                return Ok(turn.finish(response));
-            }
-            let executed = if response.succeeded { &request.success } else { &request.failure };
-            if !executed.iter().all(is_read) || !request.signature.is_empty() {
-                // ONCE-1: only an idempotency key returns the results again without repeating the writes.
-                if request.idempotency_key.is_empty() {
-                    self.router.response_bytes.count_rejection();
-                    return Err(results_dropped(response.revision));
-                }
-                applied_at = Some(response.revision);
-            }
-        }
-    }
-
-    /// Waits for `bytes` of memory, or for that of the previous attempt's results, and then executes a transaction.
-    async fn attempt_txn(
-        &self,
-        caller: &Caller,
-        request: &v1::TxnRequest,
-        bytes: usize,
-        turn: &mut Turn<'_>,
-    ) -> Result<v1::TxnResponse, ApiError> {
-        let is_reserved = bytes > 0 || turn.has_missed();
         turn.wait(bytes).await?;
-        let mut response = pin!(self.txn(caller, v1::TxnRequest { timeout_ms: turn.timeout_ms(), ..request.clone() }));
-        // PART-9: a transaction that may wait for an unavailable partition gives up its memory.
-        if is_reserved && let Some(response) = self.router.unless_outage(b"", b"", response.as_mut()).await {
-            return response;
-        }
-        turn.release();
-        response.await
+        let request = v1::TxnRequest { timeout_ms: turn.timeout_ms(), ..request };
+        let response = pin!(async {
+            let mut response = pin!(self.txn(caller, request));
+            // PART-9: a transaction that may wait for an unavailable partition gives up its memory.
+            if bytes > 0 {
+                match self.router.unless_outage(b"", b"", response.as_mut()).await {
+                    Some(response) => return response,
+                    None => results::release(),
+                }
+            }
+            response.await
+        });
+        results::charge(&self.router.response_bytes, turn.into_capacity(), response).await
     }
 }
 
@@ -179,6 +139,7 @@ impl KvService {
 mod tests {
     use super::*;
     use crate::router::tests::TestNode;
+    use mareedb_api::ErrorCode;
     use mareedb_config::Config;
     use mareedb_ipc::wire::Revision;
     use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, TxnResult};
@@ -242,48 +203,58 @@ mod tests {
         node.next_call(small.as_mut()).await;
     }
 
-    #[tokio::test]
-    async fn large_results_beyond_the_budget_are_dropped_and_only_a_safe_transaction_is_repeated() {
-        for (idempotency_key, succeeded, is_repeated) in [("", true, false), ("key", true, true), ("", false, true)] {
-            let mut node = TestNode::new(Config::default());
-            node.set_leaders(1, 1);
-            let (kv, budget) = (node.services.kv.clone(), node.router.response_bytes.clone());
-            let get = Op::Get(v1::op::Get { key: "large".into(), ..Default::default() });
-            let request = v1::TxnRequest {
-                failure: txn(&[&get]).success,
-                idempotency_key: idempotency_key.into(),
-                timeout_ms: 60_000,
-                ..txn(&[&get, &put()])
-            };
-            let item = Item {
-                key: "large".into(),
-                value: vec![b'v'; 20_000].into(),
-                create_revision: Revision(1),
-                mod_revision: Revision(1),
-                version: 1,
-                expiry: None,
-                by: String::new(),
-            };
-            let results = [OpResult::Get { item: Some(item) }].into_iter().chain(succeeded.then_some(OpResult::Put));
-            let outcome = Outcome::Done(TxnResult { succeeded, revision: Revision(7), results: results.collect() });
+    /// Returns a transaction that writes and gets a large value, and its outcome.
+    fn large_result(timeout_ms: u64) -> (v1::TxnRequest, Outcome) {
+        let get = Op::Get(v1::op::Get { key: "large".into(), ..Default::default() });
+        let item = Item {
+            key: "large".into(),
+            value: vec![b'v'; 20_000].into(),
+            create_revision: Revision(1),
+            mod_revision: Revision(1),
+            version: 1,
+            expiry: None,
+            by: String::new(),
+        };
+        let results = vec![OpResult::Get { item: Some(item) }, OpResult::Put];
+        let outcome = Outcome::Done(TxnResult { succeeded: true, revision: Revision(7), results });
+        (v1::TxnRequest { timeout_ms, ..txn(&[&get, &put()]) }, outcome)
+    }
 
-            let mut running = Box::pin(async { kv.txn_in_turn(Caller::internal(), request).await.map(drop) });
-            let (call, _) = node.first_proposal(running.as_mut()).await;
-            assert!(budget.reserve(2 * budget.max(), usize::MAX));
-            node.respond_to_proposal(call, Ok(&outcome));
-            if !is_repeated {
-                let error = running.await.unwrap_err();
-                assert!(error.code == ErrorCode::OutcomeUnknown && error.message.contains("revision 7"), "{error}");
-                continue;
-            }
-            for _ in 0..10 {
-                assert!(futures::poll!(running.as_mut()).is_pending() && node.has_no_call());
-                tokio::task::yield_now().await;
-            }
-            budget.release(2 * budget.max());
-            let (call, _) = node.next_proposal(running.as_mut()).await;
-            node.respond_to_proposal(call, Ok(&outcome));
-            running.await.unwrap();
+    #[tokio::test]
+    async fn body_3_results_beyond_the_budget_are_fetched_again_with_the_same_command() {
+        let mut node = TestNode::new(Config::default());
+        node.set_leaders(1, 1);
+        let (kv, budget) = (node.services.kv.clone(), node.router.response_bytes.clone());
+        let (request, outcome) = large_result(60_000);
+        let mut running =
+            Box::pin(async { kv.txn_in_turn(Caller::internal(), request).await.map(|it| it.0.encoded_len()) });
+        let (call, command) = node.first_proposal(running.as_mut()).await;
+        assert!(budget.reserve(2 * budget.max(), usize::MAX));
+        node.respond_to_proposal(call, Ok(&outcome));
+        while !budget.ledger.has_waiters() {
+            assert!(futures::poll!(running.as_mut()).is_pending() && node.has_no_call(), "BODY-3");
+            tokio::task::yield_now().await;
         }
+        assert_eq!(budget.ledger.reserved(), 2 * budget.max(), "a waiting transaction holds no memory");
+        // This is still too much for any read.
+        budget.release(budget.max() / 2);
+        let (call, again) = node.next_proposal(running.as_mut()).await;
+        assert_eq!(again, command, "ONCE-1");
+        node.respond_to_proposal(call, Ok(&outcome));
+        assert!(running.await.unwrap() > 20_000);
+    }
+
+    #[tokio::test]
+    async fn a_transaction_whose_results_wait_beyond_its_timeout_reports_its_revision() {
+        let mut node = TestNode::new(Config::default());
+        node.set_leaders(1, 1);
+        let (kv, budget) = (node.services.kv.clone(), node.router.response_bytes.clone());
+        let (request, outcome) = large_result(1_500);
+        let mut running = Box::pin(async { kv.txn_in_turn(Caller::internal(), request).await.map(drop) });
+        let (call, _) = node.first_proposal(running.as_mut()).await;
+        assert!(budget.reserve(2 * budget.max(), usize::MAX));
+        node.respond_to_proposal(call, Ok(&outcome));
+        let error = running.await.unwrap_err();
+        assert!(error.code == ErrorCode::OutcomeUnknown && error.message.contains("revision 7"), "{error}");
     }
 }

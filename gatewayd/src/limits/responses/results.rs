@@ -1,0 +1,124 @@
+//! Charges the results of a transaction that may have written, whose size is known only once it is applied (ADR 64).
+//!
+//! **Invariant.** BODY-3: a lack of memory delays the results of an applied transaction, but does not discard them.
+//! Results that do not fit are dropped while the write keeps its sequence number. It then waits for their memory, ahead
+//! of all reads, and is proposed again, so that its session returns the stored outcome (ONCE-1).
+
+use super::body::CHUNK_BYTES;
+use super::capacity::ResponseCapacity;
+use super::turn::Charged;
+use crate::limits::byte_budget::ByteBudget;
+use crate::limits::memory::{ITEM_OVERHEAD_BYTES, with_encoding};
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::stable::command::{Item, OpResult, TxnResult};
+use mareedb_planted::planted;
+use std::cell::RefCell;
+use std::pin::Pin;
+use std::sync::Arc;
+use tokio::time::{Instant, timeout_at};
+
+tokio::task_local! {
+    /// The claim of the client's transaction that the task executes. Other writes have small results, and no claim.
+    static CLAIM: RefCell<Claim>;
+}
+
+struct Claim {
+    budget: Arc<ByteBudget>,
+    capacity: Option<ResponseCapacity>,
+    /// The size of the results that the last attempt has dropped.
+    missed_bytes: Option<usize>,
+    /// The revision of the transaction, once its results have been dropped.
+    applied_at: Option<Revision>,
+}
+
+fn with_claim<T>(work: impl FnOnce(&mut Claim) -> T) -> Option<T> {
+    CLAIM.try_with(|claim| work(&mut claim.borrow_mut())).ok()
+}
+
+/// Returns an upper bound on the size of the keys and values that a transaction returns, in any encoding.
+fn response_bytes(result: &TxnResult) -> usize {
+    let of_item = |item: &Item| item.bytes() + ITEM_OVERHEAD_BYTES;
+    let sizes = result.results.iter().map(|result| match result {
+        OpResult::Get { item } => item.as_ref().map_or(0, of_item),
+        OpResult::Range { items, .. } => items.iter().map(of_item).sum(),
+        OpResult::Take { item, moved_to } => {
+            item.as_ref().map_or(0, of_item) + moved_to.as_ref().map_or(0, |it| it.len())
+        }
+        _ => 0,
+    });
+    with_encoding(sizes.sum())
+}
+
+/// Explains the error of a transaction that was applied, but whose results could not be fetched again.
+fn not_fetched(revision: Revision, error: &ApiError) -> ApiError {
+    let message = format!(
+        "the transaction was applied at revision {}, but its results had to wait for memory, and did not arrive within \
+         timeout_ms",
+        revision.0
+    );
+    let remedy = "Read the keys separately. Do not retry the transaction unless it had an idempotency key.";
+    ApiError { retryable: error.retryable, ..ApiError::new(ErrorCode::OutcomeUnknown, message).with_remedy(remedy) }
+}
+
+/// Runs a transaction whose results are charged to `budget`, starting with the capacity that it has `reserved`.
+///
+/// # Errors
+/// Returns the error of the transaction.
+pub(crate) async fn charge<T>(
+    budget: &Arc<ByteBudget>,
+    reserved: Option<ResponseCapacity>,
+    txn: Pin<&mut impl Future<Output = Result<T, ApiError>>>,
+) -> Result<Charged<T>, ApiError> {
+    let claim = Claim { budget: budget.clone(), capacity: reserved, missed_bytes: None, applied_at: None };
+    let charged = async {
+        let result = txn.await;
+        let (capacity, applied_at) = with_claim(|claim| (claim.capacity.take(), claim.applied_at)).unwrap_or_default();
+        match (result, applied_at) {
+            (Ok(response), _) => Ok(Charged(response, capacity)),
+            (Err(error), Some(revision)) => Err(not_fetched(revision, &error)),
+            (Err(error), None) => Err(error),
+        }
+    };
+    CLAIM.scope(RefCell::new(claim), charged).await
+}
+
+/// Charges the results of this task's transaction. If this returns `false`, drop them, [`wait`] and propose the same
+/// command again. It does so only if they are large and the budget is far exceeded.
+pub(crate) fn cover(result: &TxnResult) -> bool {
+    planted!(ResultsUncounted => return true);
+    let covers = with_claim(|claim| {
+        let bytes = response_bytes(result);
+        if bytes <= CHUNK_BYTES || claim.capacity.as_ref().is_some_and(|capacity| capacity.covers(bytes)) {
+            return true;
+        }
+        claim.capacity = None;
+        claim.capacity = ResponseCapacity::for_outcome(&claim.budget, bytes);
+        if claim.capacity.is_none() {
+            (claim.missed_bytes, claim.applied_at) = (Some(bytes), Some(result.revision));
+        }
+        claim.capacity.is_some()
+    });
+    covers.unwrap_or(true)
+}
+
+/// Gives up the capacity of this task's transaction.
+pub(crate) fn release() {
+    with_claim(|claim| claim.capacity = None);
+}
+
+/// Waits until `deadline` for the memory of the results that the last attempt has dropped, if any.
+pub(crate) async fn wait(deadline: Instant) {
+    let missed = with_claim(|claim| {
+        // PART-9: if the attempt to fetch the results has failed, their partition may be unavailable.
+        if claim.applied_at.is_some() {
+            claim.capacity = None;
+        }
+        claim.missed_bytes.take().map(|bytes| (claim.budget.clone(), bytes))
+    });
+    let Some((budget, bytes)) = missed.flatten() else { return };
+    match timeout_at(deadline, ResponseCapacity::for_outcome_in_turn(&budget, bytes)).await {
+        Ok(capacity) => _ = with_claim(|claim| claim.capacity = Some(capacity)),
+        Err(_) => budget.count_rejection(),
+    }
+}

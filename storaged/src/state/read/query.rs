@@ -257,7 +257,7 @@ pub(crate) fn sorted(
         };
         return page(items_backwards(pin, &sorted.start, end, at, limits.keys_only), limits).map(Ok);
     }
-    let mut first = TopKeys::new(sorted.order, limits.items, sorted.after.clone());
+    let mut first = TopKeys::new(sorted.order, limits.items, limits.bytes, sorted.after.clone());
     let mut bytes = 0;
     for (number, stored) in (1..).zip(range::versions(pin, &sorted.start, &sorted.end, at)) {
         let (item, value_bytes) = stored?.load(pin, true)?;

@@ -84,7 +84,7 @@ pub(super) fn sorted(batch: &mut Batch, start: &[u8], end: &[u8], limit: u32, or
     if order == Order::Key {
         return Ok(range(batch, start, end, limit)?);
     }
-    let mut first = TopKeys::new(order, limit as usize, None);
+    let mut first = TopKeys::new(order, limit as usize, RANGE_BYTES_MAX, None);
     scan_all(batch, start, end, |item| first.add(&item.key, item.create_revision, item.mod_revision))?;
     let (keys, mut more) = first.finish();
     let (mut items, mut bytes) = (Vec::new(), 0);

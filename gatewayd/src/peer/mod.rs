@@ -20,7 +20,7 @@ use mareedb_ipc::wire::stable::etcd::ScanPage;
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
 use mareedb_ipc::wire::stable::local_query::{Change, LocalQueryResponse};
 use mareedb_ipc::wire::stable::restore::Record;
-use mareedb_ipc::wire::{NodeId, RandomId};
+use mareedb_ipc::wire::{NodeId, RandomId, encoded_len};
 use mareedb_ipc::{Outbox, PushError};
 use mareedb_tls::Certificate;
 use parking_lot::Mutex;
@@ -457,7 +457,7 @@ pub(crate) fn approximate_bytes(frame: &Frame) -> usize {
         Frame::Peer(frame) => bytes(frame),
         Frame::Call(_, _, call) => match &**call {
             Call::Propose { command, .. } => bytes(command),
-            _ => 64,
+            call => encoded_len(call),
         },
         Frame::Reply(_, reply) => match &**reply {
             Reply::Proposed(Ok(outcome)) => bytes(outcome),
@@ -469,12 +469,12 @@ pub(crate) fn approximate_bytes(frame: &Frame) -> usize {
             }
             Reply::LocalQuery(Ok(Ok(
                 LocalQueryResponse::EtcdPage(page) | LocalQueryResponse::EtcdScan(ScanPage { page, .. }),
-            ))) => page.items.iter().map(item_bytes).sum(),
+            ))) => page.items.iter().map(item_bytes).sum::<usize>() + page.next.as_ref().map_or(0, bytes),
             Reply::Read(Ok(Ok(response))) => {
                 let items = response.items.iter();
                 items.map(|item| size_of::<Item>() + item.key.len() + item.value.len()).sum::<usize>()
             }
-            _ => 64,
+            reply => encoded_len(reply),
         },
         _ => 64,
     }

@@ -34,6 +34,8 @@ use tokio_util::codec::{Framed, FramedRead, FramedWrite};
 const HELLO_LIMIT: Duration = Duration::from_secs(2);
 /// The maximum number of forwarded calls in flight per stream.
 const CALLS_MAX: usize = 4096;
+/// A reply of up to this size is always queued.
+const SMALL_REPLY_BYTES: usize = 1 << 10;
 /// The capacity required to admit a read, roughly the largest configurable page. A single value can be larger.
 const PAGE_BYTES: usize = 2 << 20;
 
@@ -151,16 +153,26 @@ async fn serve_frames(
 struct ReplyBacklog(Arc<AtomicUsize>);
 
 impl ReplyBacklog {
-    /// Accounts for a reply and returns its frame. Above the limit, a read reply is replaced with `Overloaded`, and the
-    /// peer retries.
+    /// Accounts for a reply and returns its frame. Above the limit, a large reply is replaced with an error after which
+    /// the peer retries. It then gets the stored outcome of a write (ONCE-1).
     fn add(&self, number: u64, reply: Reply) -> Frame {
-        let read = matches!(reply, Reply::Read(_));
+        let replacement: Option<fn() -> Reply> = match reply {
+            Reply::Read(_) => Some(|| Reply::Read(Err(ConsensusError::Overloaded))),
+            Reply::LocalQuery(_) => Some(|| Reply::LocalQuery(Err(ConsensusError::Overloaded))),
+            Reply::Proposed(_) => Some(|| Reply::Proposed(Err(ConsensusError::Uncertain))),
+            Reply::Chain(_) => Some(|| Reply::Chain(Err(ChainError::Overloaded))),
+            _ => None,
+        };
         let mut frame = Frame::Reply(number, Box::new(reply));
-        if read && self.0.load(Ordering::Relaxed) + approximate_bytes(&frame) > QUEUED_BYTES_MAX {
-            let rejected = Reply::Read(Err(ConsensusError::Overloaded));
-            frame = Frame::Reply(number, Box::new(rejected));
+        let mut bytes = approximate_bytes(&frame);
+        if let Some(replacement) = replacement
+            && bytes > SMALL_REPLY_BYTES
+            && self.0.load(Ordering::Relaxed) + bytes > QUEUED_BYTES_MAX
+        {
+            frame = Frame::Reply(number, Box::new(replacement()));
+            bytes = approximate_bytes(&frame);
         }
-        self.0.fetch_add(approximate_bytes(&frame), Ordering::Relaxed);
+        self.0.fetch_add(bytes, Ordering::Relaxed);
         frame
     }
 
@@ -418,6 +430,7 @@ mod tests {
     use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
     use mareedb_ipc::wire::stable::command::{Item, encode_command};
     use mareedb_ipc::wire::stable::forwarded::{Query, ReadRequest, ReadResponse};
+    use mareedb_ipc::wire::stable::local_query::LocalQueryResponse;
     use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, Revision};
     use std::pin::pin;
     use std::task::Poll;
@@ -460,11 +473,20 @@ mod tests {
     }
 
     #[test]
-    fn reply_backlog_is_bounded_by_rejecting_reads() {
+    fn reply_backlog_is_bounded_by_replacing_large_replies() {
         let backlog = ReplyBacklog::default();
         let mut queued = fill(&backlog);
         assert!(queued.len() > 16);
-        let outcome = Reply::Proposed(Ok(Bytes::from(vec![0; 1 << 20])));
+        let large = Bytes::from(vec![0; 2 << 20]);
+        let keys = LocalQueryResponse::LeaseKeys(vec![large.clone()], false);
+        for (reply, replacement) in [
+            (Reply::Proposed(Ok(large)), Reply::Proposed(Err(ConsensusError::Uncertain))),
+            (Reply::LocalQuery(Ok(Ok(keys))), Reply::LocalQuery(Err(ConsensusError::Overloaded))),
+        ] {
+            queued.push(backlog.add(7, reply));
+            assert!(queued.last() == Some(&Frame::Reply(7, Box::new(replacement))), "a large reply was queued");
+        }
+        let outcome = Reply::Proposed(Ok(Bytes::from_static(b"small")));
         let written = backlog.add(7, outcome.clone());
         assert_eq!(written, Frame::Reply(7, Box::new(outcome)));
         queued.push(written);

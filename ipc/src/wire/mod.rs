@@ -77,13 +77,20 @@ pub fn encode_into<T: Serialize>(message: &T, out: &mut Vec<u8>) {
     postcard::serialize_with_flavor(message, Appender(out)).expect("wire types always encode");
 }
 
+/// Returns the size of `message` without encoding it.
+///
+/// # Panics
+/// Panics under the same conditions as [`encode_into`].
+pub fn encoded_len<T: Serialize>(message: &T) -> usize {
+    postcard::serialize_with_flavor(message, Size::default()).expect("wire types always encode")
+}
+
 /// Encodes `message` into a new buffer of exactly the required size.
 ///
 /// # Panics
 /// Panics under the same conditions as [`encode_into`].
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
-    let bytes = postcard::serialize_with_flavor(message, Size::default());
-    let mut out = Vec::with_capacity(bytes.expect("wire types always encode"));
+    let mut out = Vec::with_capacity(encoded_len(message));
     encode_into(message, &mut out);
     out
 }

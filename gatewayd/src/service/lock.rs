@@ -7,7 +7,7 @@
 use crate::auth::{Caller, Keys, ReadConsistency, Requirement};
 use crate::limits::pauses;
 use crate::router::{Router, about_to_stop, unexpected_response};
-use crate::service::kv::{KvService, continue_at, remaining_ms};
+use crate::service::kv::{KvService, remaining_ms};
 use crate::service::lease::LeaseService;
 use crate::service::watch::{Watch, WatchService};
 use crate::text::display_key;
@@ -117,32 +117,20 @@ impl LockService {
         deadline: Instant,
     ) -> Result<v1::HoldersResponse, ApiError> {
         let [start, end] = queue_range(name);
-        let mut request = v1::RangeRequest { start, end, keys_only, ..v1::RangeRequest::default() };
-        let mut items = Vec::new();
-        loop {
-            let page = self.kv.page_with_deadline(caller, &request, self.router.page_items(0), deadline).await?;
-            items.extend(page.items.into_iter().filter(|item| is_in_queue(name, item) || is_detached(name, item)));
-            let Some(next) = page.next else {
-                let may_have_level = self.router.view().is_some_and(|view| view.may_have_level(PARTITION_LEVEL));
-                if may_have_level && items.iter().any(|item| is_detached(name, item)) {
-                    let response = self
-                        .router
-                        .query_first_partition(
-                            LocalQueryKind::PartitionLevelSince,
-                            ReadConsistency::Linearizable,
-                            deadline,
-                        )
-                        .await?;
-                    let LocalQueryResponse::PartitionLevelSince(since) = response else {
-                        return Err(unexpected_response());
-                    };
-                    items.retain(|item| is_in_queue(name, item) || keeps_position(item, since));
-                }
-                items.sort_by_key(|item| item.create_revision);
-                return Ok(v1::HoldersResponse { items, revision: page.revision });
+        let range = v1::RangeRequest { start, end, keys_only, ..v1::RangeRequest::default() };
+        let is_wanted = |item: &v1::Item| is_in_queue(name, item) || is_detached(name, item);
+        let (mut items, revision) = self.kv.collect(caller, range, is_wanted, deadline).await?;
+        let may_have_level = self.router.view().is_some_and(|view| view.may_have_level(PARTITION_LEVEL));
+        if may_have_level && items.iter().any(|item| is_detached(name, item)) {
+            let query = LocalQueryKind::PartitionLevelSince;
+            let response = self.router.query_first_partition(query, ReadConsistency::Linearizable, deadline).await?;
+            let LocalQueryResponse::PartitionLevelSince(since) = response else {
+                return Err(unexpected_response());
             };
-            continue_at(&mut request, page.revision, next);
+            items.retain(|item| is_in_queue(name, item) || keeps_position(item, since));
         }
+        items.sort_by_key(|item| item.create_revision);
+        Ok(v1::HoldersResponse { items, revision })
     }
 
     /// Acquires a lock, waiting for up to `wait_ms`.
@@ -337,6 +325,8 @@ impl LockService {
                 timeout_ms: remaining_ms(deadline),
                 ..v1::WatchRequest::default()
             };
+            // If every waiter kept its copy, their memory would grow with the square of their number.
+            drop(queue);
             let changed = async {
                 let mut watch = Watch::open(&self.watches, caller, watched).await?;
                 loop {

@@ -104,6 +104,26 @@ async fn body_3_a_burst_of_writes_gets_results_that_exceed_the_budget_and_each_i
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lists_of_a_lock_s_large_queue_take_turns_up_to_a_limit() {
+    let (testbed, db) = cluster(1, LIMITS).await;
+    let node = &testbed.cluster.nodes[0];
+    let mut leases = Vec::new();
+    for (contenders, status) in [(5, 200), (15, 413)] {
+        while leases.len() < contenders {
+            let lease = db.lease(TIMEOUT).await.unwrap();
+            let path = format!("/v1/kv/queue/{0}?lease={0}", lease.id());
+            assert_eq!(call(node, Method::PUT, &path, &[], &vec![b'v'; VALUE_BYTES]).await.status, 200);
+            leases.push(lease);
+        }
+        let list = || call(node, Method::GET, "/v1/locks/queue?timeout_ms=50000", &[], b"");
+        for response in join_all((0..6).map(|_| list())).await {
+            assert_eq!(response.status, status);
+            assert_eq!(response.body.len() > 5 * VALUE_BYTES, status == 200);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_9_events_that_exceed_the_budget_together_reach_every_watch() {
     let (testbed, db) = cluster(1, LIMITS).await;
     let address = format!("http://{}", testbed.cluster.nodes[0].grpc());

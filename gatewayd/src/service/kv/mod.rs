@@ -1,5 +1,6 @@
 //! The key-value operations of the public API, shared by REST and gRPC.
 
+mod collect;
 mod condition;
 pub(crate) mod convert;
 mod history;

@@ -47,13 +47,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{Instant, sleep_until};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until};
 use workers::{Progress, Workers};
 
 /// Maximum time between iterations of the main loop, and therefore between heartbeats.
 const TICK: Duration = Duration::from_millis(40);
-/// Maximum time between iterations of a worker's loop. It is longer, because idle workers should cost little.
-const WORKER_TICK: Duration = Duration::from_millis(250);
+/// Maximum time between the turns of a pump. It is longer, because idle workers should cost little.
+const PUMP_TICK: Duration = Duration::from_millis(250);
 
 fn listener(fd: OwnedFd) -> Result<TcpListener, DaemonError> {
     let listener = std::net::TcpListener::from(fd);
@@ -80,7 +81,7 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
     for mut pump in worker_pumps {
         pump.announce()?;
         let doorbell = inheritance.doorbell(pump.waiter());
-        let work = move |progress| worker_loop(pump, doorbell, progress).map(|Err(error)| error);
+        let work = move |progress| run_pump(pump, doorbell, progress).map(|Err(error)| error);
         workers.add(work).map_err(workers::start_failed)?;
     }
     let (calls, peers, workers) = (pump.calls.clone(), pump.peers.clone(), Arc::new(workers));
@@ -154,36 +155,37 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
     let serving = tokio::spawn(async move { drop(tokio::join!(background, rest, grpc, etcd)) });
     let doorbell = inheritance.doorbell(pump.waiter());
     inheritance.ring_all_doorbells();
-    let result = main_loop(pump, doorbell, &workers, &router, &status_page, stop, serving).await;
+    // The runtime makes a system call before each poll of this future, but not before that of a task. Only the main
+    // thread's pump is a task, because a worker's must not queue behind thousands of clients.
+    let pumping = tokio::spawn(run_pump(pump, doorbell, Progress::default()).map(|Err(error)| error));
+    let result = main_loop(&workers, &router, &status_page, stop, pumping, serving).await;
     workers.stop();
     router.audit.flush_aggregates();
     result
 }
 
-/// Moves a worker's messages until a ring is corrupt.
-async fn worker_loop(mut pump: Pump, doorbell: Doorbell, progress: Progress) -> Result<Infallible, DaemonError> {
-    let wake_ups = pump.start(doorbell).map_err(DaemonError::with(ExitCode::Failed))?;
+/// Moves a thread's messages until a ring is corrupt.
+async fn run_pump(mut pump: Pump, doorbell: Doorbell, progress: Progress) -> Result<Infallible, DaemonError> {
+    let mut wake_ups = pump.start(doorbell, PUMP_TICK).map_err(DaemonError::with(ExitCode::Failed))?;
     loop {
         progress.record(pump.check_time());
         match pump.turn()? {
-            true => wake_ups.next(WORKER_TICK).await.map_err(DaemonError::with(ExitCode::Failed))?,
+            true => wake_ups.next().await.map_err(DaemonError::with(ExitCode::Failed))?,
             false => tokio::task::yield_now().await,
         }
     }
 }
 
-/// Moves the peers' messages, publishes heartbeats and handles signals. Returns once all connections have closed at
-/// shutdown.
+/// Publishes heartbeats and readiness, and handles signals. Returns once all connections have closed at shutdown.
 async fn main_loop(
-    mut pump: Pump,
-    doorbell: Doorbell,
     workers: &Workers,
     router: &Router,
     status_page: &StatusPageWriter,
     stop: tokio::sync::watch::Sender<bool>,
-    mut serving: tokio::task::JoinHandle<()>,
+    mut pumping: JoinHandle<DaemonError>,
+    mut serving: JoinHandle<()>,
 ) -> Result<(), DaemonError> {
-    let wake_ups = pump.start(doorbell).map_err(DaemonError::with(ExitCode::Failed))?;
+    let mut views = router.calls().watch_view();
     let mut terminate = signal(SignalKind::terminate()).map_err(DaemonError::with(ExitCode::Failed))?;
     let mut drain_signal = signal(SignalKind::user_defined1()).map_err(DaemonError::with(ExitCode::Failed))?;
     let drain = Duration::from_millis(router.config.server.drain_ms);
@@ -200,10 +202,10 @@ async fn main_loop(
                 router.admission.reset_latencies();
             }
         }
-        let awake_us = pump.check_time();
+        let awake_us = router.pauses.check();
         // SUP-3: one hung worker stops the heartbeats, but slow workers need not all be on time at once.
         let progress_us = workers.slowest_progress_us()?;
-        let are_on_time = Duration::from_micros(awake_us.saturating_sub(progress_us)) <= WORKER_TICK + TICK;
+        let are_on_time = Duration::from_micros(awake_us.saturating_sub(progress_us)) <= PUMP_TICK + TICK;
         if std::mem::replace(&mut last_progress_us, progress_us) != progress_us || are_on_time {
             status_page.heartbeat();
         }
@@ -220,12 +222,10 @@ async fn main_loop(
             status_page.put(Cell::Unready, &not_ready_reason);
             last_reason = Some(not_ready_reason);
         }
-        if !pump.turn()? {
-            tokio::task::yield_now().await;
-            continue;
-        }
         tokio::select! {
-            woken = wake_ups.next(TICK) => woken.map_err(DaemonError::with(ExitCode::Failed))?,
+            () = sleep(TICK) => {}
+            Ok(()) = views.changed() => {}
+            failure = &mut pumping => return Err(failure.map_err(DaemonError::with(ExitCode::Internal))?),
             // Start draining. SIGTERM follows once the status page shows that the drain is complete.
             _ = drain_signal.recv() => {
                 let drain = if router.shutdown.start_drain() { drain } else { Duration::ZERO };

@@ -5,12 +5,14 @@ use crate::peer::Peers;
 use mareedb_ipc::wire::gateway::ToConsensus;
 use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::{Channel, Doorbell, Inheritance, Outbox, Receiver, RingError, Role, Sender, Waiter};
+use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
+use tokio::time::{Interval, MissedTickBehavior, interval};
 
 /// Interval at which expired calls are dropped.
 const EXPIRY_INTERVAL_US: u64 = 250_000;
@@ -95,11 +97,14 @@ impl Pump {
         Ok(())
     }
 
-    /// Returns the wake-ups of the calling thread, which runs this pump and owns `doorbell`.
-    pub(crate) fn start(&self, doorbell: Doorbell) -> io::Result<WakeUps> {
+    /// Returns the wake-ups of the calling thread, which runs this pump and owns `doorbell`. There is one at
+    /// least every `tick`.
+    pub(crate) fn start(&self, doorbell: Doorbell, tick: Duration) -> io::Result<WakeUps> {
         // SAFETY: the doorbell owns its descriptor, and neither replaces nor closes it while `AsyncFd` owns the doorbell.
         let doorbell = unsafe { AsyncFd::register_with_interest(doorbell, Interest::READABLE) }?;
-        Ok(WakeUps { doorbell, wake: self.wake.clone() })
+        let mut ticks = interval(tick);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Ok(WakeUps { doorbell, wake: self.wake.clone(), ticks })
     }
 
     /// Checks for a pause of the calling thread, and drops its expired calls. Returns the time.
@@ -146,16 +151,21 @@ impl Pump {
 pub(crate) struct WakeUps {
     doorbell: AsyncFd<Doorbell>,
     wake: Arc<Notify>,
+    /// This timer keeps running, which is cheaper than starting one for each wait.
+    ticks: Interval,
 }
 
 impl WakeUps {
-    /// Waits for the doorbell or a queued message, but no longer than `tick`.
-    pub(crate) async fn next(&self, tick: Duration) -> io::Result<()> {
+    /// Waits for the doorbell, a queued message or the next tick.
+    pub(crate) async fn next(&mut self) -> io::Result<()> {
+        let WakeUps { doorbell, wake, ticks } = self;
+        // The registration is edge-triggered, so the doorbell need not be drained.
+        let rung = poll_fn(|context| doorbell.poll_read_ready(context).map_ok(|mut ready| ready.clear_ready()));
         tokio::select! {
-            // The registration is edge-triggered, so the doorbell need not be drained.
-            ready = self.doorbell.readable() => ready?.clear_ready(),
-            () = self.wake.notified() => {}
-            () = tokio::time::sleep(tick) => {}
+            biased;
+            rung = rung => rung?,
+            () = wake.notified() => {}
+            _ = ticks.tick() => {}
         }
         Ok(())
     }

@@ -273,7 +273,10 @@ impl Peers {
     /// Sends a consensusd frame to a peer, or reports that it was not sent.
     pub fn send(&self, message: PeerOut, way: PeerChannel) {
         let PeerOut::Frame { addr, frame } = message;
-        let is_sent = self.queue(&addr, way.into()).is_some_and(|queue| queue.push(Frame::Peer(frame)));
+        let inner = self.inner.lock();
+        let dialled = inner.dialled.get(&addr).and_then(|streams| streams.get(&Purpose::from(way)));
+        let is_sent = dialled.is_some_and(|dialled| dialled.queue.push(Frame::Peer(frame)));
+        drop(inner);
         if !is_sent {
             self.send_to_consensus(&PeerIn::Unsent { addr }, way);
         }

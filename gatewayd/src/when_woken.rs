@@ -29,6 +29,11 @@ pub(crate) struct WhenWoken<T> {
     signal: Arc<Signal>,
 }
 
+/// Wraps a future that waits for rare events, so that it is not polled for every request or frame of its task.
+pub(crate) fn polled_when_woken<F: Future>(future: F) -> WhenWoken<Pin<Box<F>>> {
+    WhenWoken::new(Box::pin(future))
+}
+
 impl<T: Unpin> WhenWoken<T> {
     pub(crate) fn new(inner: T) -> WhenWoken<T> {
         WhenWoken { inner, signal: Arc::new(Signal { is_woken: true.into(), task: AtomicWaker::new() }) }

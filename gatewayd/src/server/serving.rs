@@ -8,6 +8,7 @@ use super::{IDLE_LIMIT, NOT_READING, Port, ServeResult, ServerContext, http2};
 use crate::limits::STREAMS_MAX;
 use crate::limits::responses::Watchdog;
 use crate::tls::{Renewals, Socket};
+use crate::when_woken::polled_when_woken;
 use futures::FutureExt;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -96,7 +97,9 @@ pub(super) async fn serve_http(
     };
     tokio::select! {
         served = watchdog.serve(served) => served.unwrap_or_else(|| Err(NOT_READING.into())),
-        reason = context.until_forced_close(&client, renewals, watchdog, is_etcd_grpc) => Err(reason.into()),
+        reason = polled_when_woken(context.until_forced_close(&client, renewals, watchdog, is_etcd_grpc)) => {
+            Err(reason.into())
+        }
     }
 }
 
@@ -124,17 +127,11 @@ async fn serve_with_hyper(
     let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service.clone()));
     tokio::select! {
         biased;
-        () = closing.notified() => {
+        () = polled_when_woken(closing.notified()) => {
             connection.as_mut().graceful_shutdown();
             connection.await?;
         }
         served = connection.as_mut() => served?,
     }
     service.serve_websocket().await
-}
-
-/// Wraps a future that waits for rare events, so that it is not polled for every request of its task.
-fn polled_when_woken<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    let one = futures::stream::FuturesUnordered::from_iter([future]);
-    futures::StreamExt::into_future(one).map(|(output, _)| output.expect("the set has one future"))
 }

@@ -5,6 +5,7 @@ use super::frame::{Call, Codec, Frame, MAGIC, Purpose, Reply};
 use super::{LiveStream, Peers, RECOVERED, SendQueue, TLS, approximate_bytes, down_reason, rejection, tls_problem};
 use crate::limits::pauses::ConnectedAt;
 use crate::tls::Socket;
+use crate::when_woken::polled_when_woken;
 use futures::stream::SplitSink;
 use futures::{SinkExt, StreamExt};
 use mareedb_ipc::wire::NodeId;
@@ -106,7 +107,7 @@ impl Dial {
                     }
                     let result = tokio::select! {
                         result = self.run_stream(stream, &mut queued) => result,
-                        () = self.peers.tls.outdated(renewals, certificate.as_ref()) => Ok(()),
+                        () = polled_when_woken(self.peers.tls.outdated(renewals, certificate.as_ref())) => Ok(()),
                     };
                     if let Err(error) = result {
                         tracing::debug!(addr = self.addr, purpose = ?self.purpose, %error, "peer stream closed");

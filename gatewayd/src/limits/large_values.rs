@@ -2,8 +2,8 @@
 //! result before it is proposed (ADR 64). The sizes are only hints, which may be missing or outdated.
 
 use mareedb_ipc::wire::stable::command::{Op, OpResult, Txn, TxnResult};
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicU64, Ordering};
+use xxhash_rust::xxh3::xxh3_64;
 
 const SLOTS: u64 = 4096;
 /// The size up to which a value is not remembered.
@@ -23,7 +23,7 @@ impl Default for LargeValues {
 impl LargeValues {
     /// Returns the slot of a key, and the bits that identify the key in it.
     fn slot(&self, key: &[u8]) -> (&AtomicU64, u64) {
-        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(key);
+        let hash = xxh3_64(key);
         (&self.0[usize::try_from(hash % SLOTS).unwrap_or(0)], hash & !SIZE_MASK)
     }
 

@@ -71,7 +71,8 @@ impl RestApi {
         let mut response = if is_get_or_put(&request) {
             let response = match Params::of(request.uri(), app) {
                 Ok(params) if request.method() == Method::GET => {
-                    Box::pin(kv::get_key(app, caller, params, request)).await
+                    let (parts, _) = request.into_parts();
+                    Box::pin(kv::get_key(app, caller, &params, &parts)).await
                 }
                 Ok(params) => Box::pin(kv::put_key(app, caller, params, request)).await,
                 Err(failure) => Err(failure),

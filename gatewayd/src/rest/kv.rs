@@ -102,22 +102,23 @@ pub(super) async fn put_key(app: &App, caller: &Caller, params: Params, request:
 }
 
 pub(super) async fn get(Context(app, caller): Context, params: Params, request: Request) -> Result<Response, Failure> {
-    get_key(&app, &caller, params, request).await
+    let (parts, _) = request.into_parts();
+    get_key(&app, &caller, &params, &parts).await
 }
 
-pub(super) async fn get_key(app: &App, caller: &Caller, params: Params, request: Request) -> Result<Response, Failure> {
-    let (Parts { uri, headers, .. }, _) = request.into_parts();
+/// The arguments are borrowed, because the compiler would otherwise copy the whole future when it is boxed.
+pub(super) async fn get_key(app: &App, caller: &Caller, params: &Params, parts: &Parts) -> Result<Response, Failure> {
     let response = async {
         // Invalid conditions are ignored, for compatibility with the first release.
-        let condition = condition(&headers).unwrap_or_default();
-        let key = key_of(&uri)?;
+        let condition = condition(&parts.headers).unwrap_or_default();
+        let key = key_of(&parts.uri)?;
         if let Some(nonce) = params.text("attest") {
             params.finish()?;
             let request = v1::AttestRequest { key, nonce, timeout_ms: params.timeout_ms() };
             return Ok(json(&Box::pin(crate::service::bft::attest(&app.router, caller, request)).await?));
         }
         if let Some(limit) = params.number("history")? {
-            return Box::pin(versions(app, caller, &params, key, limit)).await;
+            return Box::pin(versions(app, caller, params, key, limit)).await;
         }
         let request = v1::GetRequest {
             key: key.clone(),

@@ -12,6 +12,9 @@ use mareedb_api::rest::{Encoding, decode_key};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
+/// The parameters that every request accepts.
+const UNIVERSAL: [&str; 2] = ["timeout_ms", "encoding"];
+
 /// The parameters of a request. [`Params::finish`] rejects any that the handler has not read.
 #[derive(Debug)]
 pub struct Params {
@@ -37,7 +40,9 @@ impl Params {
     /// Parses the query string of a request. The timeout is validated even for requests that never wait.
     pub(super) fn of(uri: &Uri, app: &App) -> Result<Params, Failure> {
         let params = Params::parse(uri.query().unwrap_or_default())?;
-        app.router.deadline(params.timeout_ms)?;
+        if params.timeout_ms != 0 {
+            app.router.deadline(params.timeout_ms)?;
+        }
         Ok(params)
     }
 
@@ -56,8 +61,7 @@ impl Params {
                 return Err(duplicate_error(name));
             }
         }
-        let mut params =
-            Params { timeout_ms: 0, encoding: Encoding::default(), values, seen: Mutex::new(Vec::with_capacity(16)) };
+        let mut params = Params { timeout_ms: 0, encoding: Encoding::default(), values, seen: Mutex::default() };
         params.timeout_ms = match params.number("timeout_ms")? {
             Some(0) => {
                 return Err(ApiError::bad_request("timeout_ms is 0, but must be at least 1"));
@@ -73,13 +77,15 @@ impl Params {
 
     /// Returns a parameter as bytes, or `None` if it is absent.
     pub fn bytes(&self, name: &'static str) -> Option<bytes::Bytes> {
-        self.seen.lock().push(name);
-        self.values.get(name)?.first().cloned()
+        self.all(name).first().cloned()
     }
 
     /// Returns all values of a repeatable parameter.
     pub(super) fn all(&self, name: &'static str) -> &[bytes::Bytes] {
-        self.seen.lock().push(name);
+        // Most requests have no parameters, and so no unknown one.
+        if !self.values.is_empty() {
+            self.seen.lock().push(name);
+        }
         self.values.get(name).map_or(&[], Vec::as_slice)
     }
 
@@ -93,8 +99,8 @@ impl Params {
         crate::limits::decoding::check_json(body, FIELDS_MAX)?;
         let fields: serde_json::Map<_, _> = serde_json::from_slice(body)
             .map_err(|error| ApiError::bad_request(format!("the request body is not a valid JSON object: {error}")))?;
-        // These are already marked as read, so `finish` would silently ignore them.
-        if let Some(name) = ["timeout_ms", "encoding"].into_iter().find(|name| fields.contains_key(*name)) {
+        // These have already been read.
+        if let Some(name) = UNIVERSAL.into_iter().find(|name| fields.contains_key(*name)) {
             return Err(ApiError::bad_request(format!("{name} must be in the query string, not in the body")));
         }
         for (name, value) in fields {
@@ -200,8 +206,9 @@ impl Params {
         match self.values.keys().find(|name| !seen.contains(&name.as_str())) {
             None => Ok(()),
             Some(name) => {
-                let mut known = seen.clone();
+                let mut known = [&seen[..], &UNIVERSAL[..]].concat();
                 known.sort_unstable();
+                known.dedup();
                 Err(ApiError::bad_request(format!("unknown parameter {name}; expected one of: {}", known.join(", "))))
             }
         }

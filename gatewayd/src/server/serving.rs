@@ -127,7 +127,7 @@ async fn serve_with_hyper(
     let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service.clone()));
     tokio::select! {
         biased;
-        () = polled_when_woken(closing.notified()) => {
+        () = closing.notified() => {
             connection.as_mut().graceful_shutdown();
             connection.await?;
         }

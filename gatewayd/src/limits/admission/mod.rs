@@ -116,8 +116,12 @@ impl Admission {
 
     /// Returns whether all slots are in use, and records a rejection if they are.
     pub fn is_full(&self) -> bool {
+        // The limit only rises with time, so most requests need not read the clock.
+        if self.in_use() < self.limit.load(Ordering::Relaxed) {
+            return false;
+        }
         let now = Instant::now();
-        let full = self.in_use.load(Ordering::Relaxed) >= self.limit_at(now);
+        let full = self.in_use() >= self.limit_at(now);
         if full {
             self.on_rejection(now);
         }
@@ -149,9 +153,14 @@ impl Admission {
         }
     }
 
+    /// Returns the number of slots in use.
+    pub fn in_use(&self) -> usize {
+        self.in_use.load(Ordering::Relaxed)
+    }
+
     /// Returns the number of slots in use and the current limit.
     pub fn usage(&self) -> (usize, usize) {
-        (self.in_use.load(Ordering::Relaxed), self.limit())
+        (self.in_use(), self.limit())
     }
 
     /// Returns the current number of slots.

@@ -53,8 +53,16 @@ impl KvService {
         caller: &Caller,
         request: v1::GetRequest,
     ) -> Result<Charged<v1::GetResponse>, ApiError> {
-        let turn = self.router.turn(request.timeout_ms)?;
-        turn.read(|timeout_ms| self.get(caller, v1::GetRequest { timeout_ms, ..request.clone() })).await
+        let mut turn = self.router.turn(request.timeout_ms)?;
+        // `Turn::read` would copy the large future of each get.
+        loop {
+            let response = self.get_until(caller, &request, turn.deadline()).await?;
+            if turn.cover(response.encoded_len()) {
+                return Ok(turn.finish(response));
+            }
+            drop(response);
+            turn.wait(0).await?;
+        }
     }
 
     /// Returns the memory for the largest page with `limit` items.

@@ -246,8 +246,16 @@ impl KvService {
     /// # Errors
     /// See docs/errors.md. An absent key is not an error.
     pub async fn get(&self, caller: &Caller, request: v1::GetRequest) -> Result<v1::GetResponse, ApiError> {
+        self.get_until(caller, &request, self.router.deadline(request.timeout_ms)?).await
+    }
+
+    async fn get_until(
+        &self,
+        caller: &Caller,
+        request: &v1::GetRequest,
+        deadline: Instant,
+    ) -> Result<v1::GetResponse, ApiError> {
         self.router.check_key(format_args!("the key"), &request.key)?;
-        let deadline = self.router.deadline(request.timeout_ms)?;
         let freshness = freshness(request.consistency, request.max_staleness_ms)?;
         let kind = match freshness {
             Freshness::Linearizable => Kind::Get,

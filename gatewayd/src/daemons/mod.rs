@@ -8,6 +8,7 @@ pub use pump::Pump;
 use crate::peer::{OnDrop, Peers};
 use crate::workers;
 use bytes::Bytes;
+use futures::FutureExt;
 use mareedb_ipc::wire::bft::Attested;
 use mareedb_ipc::wire::gateway::{AdminRequest, Deadline, FromConsensus, ToConsensus, WriteSteps};
 use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply, SentReadCall};
@@ -423,7 +424,7 @@ impl Calls {
         until: Instant,
         awaits_revision: bool,
     ) -> Result<ReadResult, ConsensusError> {
-        match self.call_reader(Read::Keys(read), until, awaits_revision).await? {
+        match self.call_reader(Read::Keys(read), until, awaits_revision)?.await {
             Some(ReadReply::Keys { result, .. }) => Ok(result),
             _ => Ok(Err(ReadError::NotApplied)),
         }
@@ -440,18 +441,35 @@ impl Calls {
         until: Instant,
         waits: bool,
     ) -> Result<Result<LocalQueryResponse, LocalQueryError>, ConsensusError> {
-        match self.call_reader(Read::LocalQuery(Box::new(query)), until, waits).await? {
+        match self.call_reader(Read::LocalQuery(Box::new(query)), until, waits)?.await {
             Some(ReadReply::LocalQuery { result, .. }) => Ok(result),
             _ => Ok(Err(ReadError::NotApplied.into())),
         }
     }
 
-    async fn call_reader(
+    /// Sends a read immediately. The future returns its response, or `None` if it has failed.
+    pub(crate) fn start_read(
+        &self,
+        read: ReadRequest,
+        until: Instant,
+    ) -> Option<impl Future<Output = Option<ReadResponse>>> {
+        Some(self.call_reader(Read::Keys(read), until, false).ok()?.map(|reply| match reply? {
+            ReadReply::Keys { result, .. } => result.ok(),
+            _ => None,
+        }))
+    }
+
+    /// Returns the number of calls to consensusd that the calling worker has in flight.
+    pub(crate) fn in_flight(&self) -> usize {
+        self.own_link().pending.lock().len()
+    }
+
+    fn call_reader(
         &self,
         read: Read,
         until: Instant,
         awaits_revision: bool,
-    ) -> Result<Option<ReadReply>, ConsensusError> {
+    ) -> Result<impl Future<Output = Option<ReadReply>>, ConsensusError> {
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
         let wait = until.saturating_duration_since(Instant::now());
         let message = SentReadCall::now(ReadCall {
@@ -461,7 +479,7 @@ impl Calls {
             read,
         });
         let response = self.own_reader(call).call(call, message)?;
-        Ok(response.await.map(|(reply, _)| reply))
+        Ok(response.map(|response| response.map(|(reply, _)| reply)))
     }
 
     /// Handles a message on a worker's link, or on that of the main thread.

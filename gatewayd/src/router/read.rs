@@ -10,9 +10,11 @@ use crate::auth::Caller;
 use crate::limits::admission::Kind;
 use crate::peer::frame::{Call, Reply};
 use crate::telemetry::metrics::Hop;
+use futures::future::OptionFuture;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::stable::forwarded::{ConsensusError, Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId};
+use mareedb_planted::planted;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +38,10 @@ pub(super) const APPLY_WAIT: Duration = Duration::from_millis(2);
 const READ_TIMEOUT: Duration = Duration::from_millis(100);
 /// Timeout for a local range read or historical read, which may be slow. A hung storaged is replaced within this time.
 const LONG_READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// With up to this many requests in flight, a leader reads a key while it waits for the read index. Under load, that
+/// would add wake-ups, and writes would often make it read twice.
+const IDLE_REQUESTS: usize = 2;
 
 /// The response of a replica. The inner error comes from its reader.
 pub(super) type ReplicaResult = Result<Result<ReadResponse, ReadError>, ConsensusError>;
@@ -70,11 +76,22 @@ impl Router {
         until: Instant,
     ) -> Result<Result<ReadResponse, ReadError>, ConsensusError> {
         let started = self.enter(trace, Hop::ReadIndex, None);
+        // An idle leader has usually applied its read index already, so a get need not wait for the voters (ADR 74).
+        let is_early = is_quick(&read.query) && self.admission.in_use().max(self.calls.in_flight()) <= IDLE_REQUESTS;
+        let early = OptionFuture::from(if is_early { self.calls.start_read(read.clone(), until) } else { None });
         // LIN-1
         read.min_index = self.calls.read_index(read.group).await?;
         self.leave(trace, Hop::ReadIndex, started);
         let started = self.enter(trace, Hop::Read, None);
-        let result = self.calls.read(read, until).await;
+        let is_recent = |response: &ReadResponse| {
+            planted!(EarlyReadUnchecked => return true);
+            response.applied_index >= read.min_index
+        };
+        let early = early.await.flatten().filter(is_recent);
+        let result = match early {
+            Some(response) => Ok(Ok(response)),
+            None => self.calls.read(read, until).await,
+        };
         self.leave(trace, Hop::Read, started);
         result
     }

@@ -404,6 +404,54 @@ async fn a_read_is_retried_immediately_when_the_leader_changes() {
     assert_ne!(second, first);
 }
 
+#[tokio::test]
+async fn lin_1_an_early_read_is_returned_only_if_it_covers_the_read_index() {
+    for (read_index, expected) in [(5, vec![0]), (6, vec![0, 6])] {
+        let mut node = TestNode::new(Config::default());
+        node.set_leaders(1, 1);
+        let mut storage = node._node.attach(Role::Storage);
+        let mut replies = storage.sender(Role::Gateway, Channel::Read(0));
+        let mut calls = storage.receiver(Role::Gateway, Channel::Read(0));
+        let mut min_indexes = Vec::new();
+        // The reader has applied entry 5, and applies a later one only when a read needs it.
+        let mut serve_reads = |node: &mut TestNode| {
+            node.pump.turn().unwrap();
+            while let Some((SentReadCall { call, .. }, end)) = calls.try_recv().unwrap() {
+                calls.release(end);
+                let mareedb_ipc::wire::read::Read::Keys(read) = &call.read else { panic!("only keys are read") };
+                min_indexes.push(read.min_index);
+                let response = ReadResponse {
+                    items: Vec::new(),
+                    elections: Vec::new(),
+                    more: false,
+                    revision: Revision(1),
+                    applied_index: read.min_index.max(5),
+                };
+                replies.try_send(&ReadReply::Keys { call: call.call, result: Ok(response) }).unwrap().unwrap();
+                replies.publish();
+            }
+            node.pump.turn().unwrap();
+        };
+        let router = node.router.clone();
+        let query = Query::Get { key: Bytes::from_static(b"k"), revision: None };
+        let mut read =
+            Box::pin(router.read(Caller::internal(), Kind::Get, b"k", query, Freshness::Linearizable, later()));
+        let ToConsensus::ReadIndex { call, .. } = node.next_call(read.as_mut()).await else { panic!("no read index") };
+        serve_reads(&mut node);
+        assert!(futures::poll!(read.as_mut()).is_pending(), "the voters have not confirmed the leader yet");
+        node.consensus_sends(&FromConsensus::ReadIndex { call, result: Ok(read_index) });
+        let response = loop {
+            if let std::task::Poll::Ready(response) = futures::poll!(read.as_mut()) {
+                break response.unwrap();
+            }
+            serve_reads(&mut node);
+            tokio::task::yield_now().await;
+        };
+        assert_eq!(response.applied_index, read_index, "LIN-1: the read has missed a write");
+        assert_eq!(min_indexes, expected);
+    }
+}
+
 /// Reads a page with a staleness bound of one hour, from a reader that takes `needed` to respond. Returns the applied
 /// index of the response and the number of reader calls.
 async fn read_page(node: &mut TestNode, needed: Duration) -> (Result<u64, ApiError>, usize) {

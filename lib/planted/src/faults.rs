@@ -256,6 +256,7 @@ faults! {
     DaemonsServed,
     DenialLiftedLocally,
     EarlyEndAccepted,
+    EarlyReadUnchecked,
     EtcdCallsChangeNative,
     EtcdPermissionWidened,
     EtcdPinnedEarly,

@@ -77,6 +77,7 @@ pub struct AppendRequest {
     /// The entry immediately preceding `entries`, or `None` if they start at the beginning of the log.
     pub previous: Option<LogPosition>,
     /// Consecutive entries of the leader's log.
+    #[serde(deserialize_with = "mareedb_ipc::wire::large::deserialize_together")]
     pub entries: Vec<Entry>,
     /// The last entry that the leader has committed.
     pub committed: Option<LogPosition>,

@@ -58,6 +58,7 @@ pub enum ToStorage {
         /// The group that owns the log.
         group: GroupId,
         /// The entries, which must be contiguous.
+        #[serde(deserialize_with = "crate::wire::large::deserialize_together")]
         entries: Vec<LogEntry>,
     },
     /// Removes every entry after `last`, or all entries if `last` is `None`. Durable.

@@ -5,6 +5,7 @@ use super::merge::{Direction, Entries};
 use bytes::Bytes;
 use lsm_tree::{InternalValue, Slice};
 use parking_lot::RwLock;
+use std::borrow::Borrow;
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::ops::Bound;
@@ -12,6 +13,33 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Maximum number of entries that a scan copies while it holds the lock.
 const SCAN_BATCH_MAX: usize = 128;
+
+/// The number of leading words of a key that are stored in the map's nodes.
+const HEAD_WORDS: usize = 4;
+
+/// A key whose first bytes are stored inline, so that an insertion compares most keys without following a pointer.
+///
+/// The derived order is that of `bytes`, because the head is big-endian and padded with zeros.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    head: [u64; HEAD_WORDS],
+    bytes: Slice,
+}
+
+impl Key {
+    fn new(bytes: Slice) -> Key {
+        let mut head = [[0_u8; 8]; HEAD_WORDS];
+        let (padded, len) = (head.as_flattened_mut(), bytes.len().min(8 * HEAD_WORDS));
+        padded[..len].copy_from_slice(&bytes[..len]);
+        Key { head: head.map(u64::from_be_bytes), bytes }
+    }
+}
+
+impl Borrow<[u8]> for Key {
+    fn borrow(&self) -> &[u8] {
+        &self.bytes
+    }
+}
 
 /// A sequence number with a value, or with `None` for a tombstone.
 type Write = (u64, Option<Slice>);
@@ -32,7 +60,7 @@ impl Writes {
 
 #[derive(Default)]
 pub(super) struct Memtable {
-    pairs: RwLock<BTreeMap<Slice, Writes>>,
+    pairs: RwLock<BTreeMap<Key, Writes>>,
     bytes: AtomicU64,
 }
 
@@ -46,7 +74,7 @@ impl Memtable {
         for (key, value) in changes {
             self.bytes
                 .fetch_add(super::table::pair_bytes(&key, value.as_deref().unwrap_or_default()), Ordering::Relaxed);
-            let (key, newest) = (Slice::from(key), (seqno, value.as_deref().map(Slice::from)));
+            let (key, newest) = (Key::new(Slice::from(key)), (seqno, value.as_deref().map(Slice::from)));
             match self.pairs.write().entry(key) {
                 Entry::Vacant(entry) => drop(entry.insert(Writes { newest, older: Vec::new() })),
                 Entry::Occupied(entry) => {
@@ -59,7 +87,7 @@ impl Memtable {
 
     /// Returns the newest write of a key below `seqno`.
     pub(super) fn get(&self, key: &[u8], seqno: u64) -> Option<InternalValue> {
-        self.pairs.read().get_key_value(key).and_then(|(key, writes)| writes.below(key, seqno))
+        self.pairs.read().get_key_value(key).and_then(|(key, writes)| writes.below(&key.bytes, seqno))
     }
 
     /// Returns the newest write below `seqno` of each key, starting at `from`.
@@ -69,12 +97,31 @@ impl Memtable {
             while batch.is_empty() {
                 size = SCAN_BATCH_MAX.min(2 * size);
                 let pairs = self.pairs.read();
-                let range = direction.walk(pairs.range::<Slice, _>(direction.bounds(from.clone())));
+                let (start, end) = direction.bounds(from.clone());
+                let range = direction.walk(pairs.range::<Key, _>((start.map(Key::new), end.map(Key::new))));
                 let (last, _) =
-                    range.take(size).inspect(|(key, writes)| batch.extend(writes.below(key, seqno))).last()?;
-                from = Bound::Excluded(last.clone());
+                    range.take(size).inspect(|(key, writes)| batch.extend(writes.below(&key.bytes, seqno))).last()?;
+                from = Bound::Excluded(last.bytes.clone());
             }
             batch.pop_front().map(Ok)
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn keys_are_ordered_like_their_bytes(
+            shared in prop::collection::vec(0_u8..2, 0..40),
+            a in prop::collection::vec(0_u8..2, 0..4),
+            b in prop::collection::vec(0_u8..2, 0..4),
+        ) {
+            let [a, b] = [a, b].map(|end| [shared.clone(), end].concat());
+            prop_assert_eq!(Key::new(Slice::from(&a)).cmp(&Key::new(Slice::from(&b))), a.cmp(&b));
+        }
     }
 }

@@ -56,6 +56,10 @@ use writer::BatchWriter;
 /// purpose.
 pub const PROBE_LOG_TARGET: &str = "glommio::reactor";
 
+/// The size of an executor's registered buffers. Larger batches are written from the heap. The kernel counts this once
+/// for each of the executor's three rings, and the supervisor allows 1 MiB of locked memory for each shard.
+const IO_MEMORY_BYTES: usize = 256 << 10;
+
 /// The resources that a shard is started with.
 pub(crate) struct Parts {
     pub(crate) source: LogSource,
@@ -82,6 +86,12 @@ impl Parts {
 pub(crate) fn run(mut parts: Parts, log: Option<Log>, doorbell: Doorbell) -> ExitReason {
     let shard = parts.source.shard;
     pin(&parts.config, shard);
+    parts.announce();
+    let log = match log.map_or_else(|| unused::await_log(&mut parts, &doorbell), Ok) {
+        Ok(log) => log,
+        Err(exit_reason) => return exit_reason,
+    };
+    // An executor locks memory and starts a thread, so a shard without a log has none.
     let executor = match make_executor(parts.config.storage.io, shard) {
         Ok(executor) => executor,
         Err(exit_reason) => return exit_reason,
@@ -89,11 +99,6 @@ pub(crate) fn run(mut parts: Parts, log: Option<Log>, doorbell: Doorbell) -> Exi
     if shard == FIRST_SHARD {
         parts.status_page.set(Gauge::UsesIoThreads, u64::from(executor.is_none()));
     }
-    parts.announce();
-    let log = match log.map_or_else(|| unused::await_log(&mut parts, &doorbell), Ok) {
-        Ok(log) => log,
-        Err(exit_reason) => return exit_reason,
-    };
     let disk = StdDisk::unlocked(&parts.source.dir);
     if let Some(executor) = executor {
         return executor.run(async move {
@@ -128,7 +133,7 @@ fn make_executor(io: StorageIo, shard: u16) -> Result<Option<glommio::LocalExecu
     if io == StorageIo::Threads {
         return Ok(None);
     }
-    let error = match LocalExecutorBuilder::new(Placement::Unbound).io_memory(1 << 20).ring_depth(128).make() {
+    let error = match LocalExecutorBuilder::new(Placement::Unbound).io_memory(IO_MEMORY_BYTES).ring_depth(128).make() {
         Ok(executor) => return Ok(Some(executor)),
         Err(error) => error,
     };

@@ -71,7 +71,6 @@ async fn sup_3_storaged_is_restarted_if_one_of_its_shards_hangs() {
     let pid = node.daemon_pid("storaged").unwrap();
     let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
     let last = threads.filter(|it| fs::read_to_string(it.path().join("comm")).is_ok_and(|it| it == "shard-3\n"));
-    // The executor's helper thread has the same name, but is younger.
     let last = last.map(|it| Pid::from_raw(it.file_name().to_str().unwrap().parse().unwrap())).next().unwrap();
     while_stopped(&[last], || assert!(waitpid(last, Some(WaitPidFlag::__WALL)).is_ok()));
     node.await_restart("storaged", pid, TIMEOUT).await.unwrap();

@@ -26,9 +26,9 @@ static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
 /// Options that jemalloc reads before the first allocation, tuned for a small footprint on a shared machine.
 ///
-/// There are two arenas instead of four per core, because few threads allocate heavily at the same time. A background
-/// thread returns freed memory to the system after one second, so an idle daemon shrinks. `retain:false` also releases
-/// the address space, which counts against limits such as `ulimit -d`.
+/// There are two arenas instead of four per core, and the supervisor adds more for daemons with many threads. A
+/// background thread returns freed memory to the system after one second, so an idle daemon shrinks. `retain:false`
+/// also releases the address space, which counts against limits such as `ulimit -d`.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 pub static ALLOCATOR_CONFIG: &[u8] =
     b"narenas:2,retain:false,dirty_decay_ms:1000,muzzy_decay_ms:0,background_thread:true,max_background_threads:1\0";

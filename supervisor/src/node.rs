@@ -298,7 +298,8 @@ impl Node {
         let index = index_of(role);
         self.slots[index].starting();
 
-        let process = spawn(&self.resources.executable, role, plan, &named, self.resources.sandboxes.as_ref())?;
+        let Resources { executable, memory, sandboxes, .. } = &self.resources;
+        let process = spawn(executable, role, plan, memory.topology(), &named, sandboxes.as_ref())?;
         let exit_event = EpollEvent::new(EpollFlags::EPOLLIN, index as u64);
         if let Err(errno) = self.epoll.add(&process, exit_event) {
             process.kill_and_reap();

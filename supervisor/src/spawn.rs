@@ -12,7 +12,7 @@
 
 use crate::notify::VARIABLES;
 use crate::sandbox::{Sandbox, Sandboxes};
-use mareedb_ipc::{InheritPlan, Role};
+use mareedb_ipc::{InheritPlan, Role, Topology};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, FdFlag, OFlag, fcntl};
 use nix::libc;
@@ -31,6 +31,13 @@ use std::process::{Command, Stdio};
 const STACK: &str = "RUST_MIN_STACK";
 /// Stack size of the daemons' threads, which use about 50 KiB.
 const STACK_BYTES: usize = 512 << 10;
+/// The environment variable whose options override those that the executable gives to jemalloc.
+const ALLOCATOR: &str = "_RJEM_MALLOC_CONF";
+
+/// Returns the number of jemalloc's arenas: one for every two workers or shards, because each costs memory (ADR 17).
+fn arenas(topology: &Topology) -> u16 {
+    topology.workers.max(topology.shards).div_ceil(2).max(2)
+}
 
 /// An open descriptor of the executable that the supervisor and the daemons share.
 pub struct Executable {
@@ -135,6 +142,7 @@ pub fn spawn(
     executable: &Executable,
     role: Role,
     inherit: InheritPlan,
+    topology: &Topology,
     extra: &[(&str, RawFd)],
     sandboxes: Option<&Sandboxes>,
 ) -> io::Result<Process> {
@@ -158,6 +166,9 @@ pub fn spawn(
     // Limits on virtual memory (`ulimit -d`, strict overcommit) count the full size of every stack.
     if std::env::var_os(STACK).is_none() {
         command.env(STACK, STACK_BYTES.to_string());
+    }
+    if std::env::var_os(ALLOCATOR).is_none() {
+        command.env(ALLOCATOR, format!("narenas:{}", arenas(topology)));
     }
     // SAFETY: Between fork and exec, the closure makes only system calls: prctl, getppid, sigprocmask, fcntl and those
     // of the sandbox. It neither allocates nor locks, and `fds` was built before the fork.

@@ -114,6 +114,7 @@ struct Running {
     shards: Vec<ShardThread>,
     /// The threads of all readers.
     readers: Vec<JoinHandle<RingError>>,
+    probes: Vec<reader::Probe>,
     set: Arc<ShardSet>,
     signals: SignalFd,
 }
@@ -167,7 +168,7 @@ fn start(
     if config.etcd.enabled {
         reported.clone().keep_saving().map_err(|error| ExitReason::spawn_failed(&error))?;
     }
-    let mut readers = Vec::new();
+    let (mut readers, mut probes) = (Vec::new(), Vec::new());
     for number in 0..inheritance.topology().readers {
         let channel = Channel::Read(number);
         let parts = reader::Parts {
@@ -176,7 +177,9 @@ fn start(
             receiver: inheritance.receiver(Role::Gateway, channel),
             doorbell: inheritance.doorbell(Waiter::Reader(number)),
             ringer: inheritance.ringer(Waiter::Reader(number)),
+            progress: Arc::default(),
         };
+        probes.push(reader::Probe::new(&parts));
         let threads = reader::spawn(parts, &format!("reader-{number}"));
         readers.extend(threads.map_err(|error| ExitReason::spawn_failed(&error))?);
     }
@@ -188,19 +191,21 @@ fn start(
         reported,
         shards,
         readers,
+        probes,
         set,
         signals,
     })
 }
 
 impl Running {
-    /// Monitors the threads until one fails or all shards have stopped. Sends heartbeats while every shard makes
-    /// progress (SUP-3) and the state machines respond.
+    /// Monitors the threads until one fails or all shards have stopped. Sends heartbeats while every shard and
+    /// reader makes progress (SUP-3) and the state machines respond.
     fn watch(mut self) -> ExitReason {
         let mut ready = false;
         loop {
             let has_turned = |shard: &ShardThread| shard.turns.load(Ordering::Relaxed) > shard.turns_seen;
-            if self.status.is_recent() && self.shards.iter().all(has_turned) {
+            let hung_readers = self.probes.iter_mut().map(reader::Probe::check).filter(|has_run| !has_run).count();
+            if self.status.is_recent() && hung_readers == 0 && self.shards.iter().all(has_turned) {
                 self.shards.iter_mut().for_each(|shard| shard.turns_seen = shard.turns.load(Ordering::Relaxed));
                 self.status_page.heartbeat();
                 if !std::mem::replace(&mut ready, true) {

@@ -9,6 +9,10 @@
 //! have its reply sent. Calls that have long expired are not executed, so that they do not delay others.
 
 mod calls;
+mod probe;
+
+pub(crate) use probe::Probe;
+pub use probe::Progress;
 
 use crate::state::Store;
 use calls::{Call, CallResult, Calls};
@@ -46,6 +50,8 @@ pub struct Parts {
     pub doorbell: Doorbell,
     /// The ringing end of the reader's doorbell.
     pub ringer: Arc<Doorbell>,
+    /// Shows other threads that the reader is not hung.
+    pub progress: Arc<Progress>,
 }
 
 /// Starts a reader's threads, which exit only if its ring is corrupt.
@@ -66,6 +72,7 @@ pub fn spawn(parts: Parts, name: &str) -> io::Result<Vec<JoinHandle<RingError>>>
         store: parts.store,
         doorbell: parts.doorbell,
         ringer: parts.ringer,
+        progress: parts.progress,
         timer: TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_CLOEXEC)?,
         next: Mutex::new(()),
         serving: Mutex::new(Serving {
@@ -87,6 +94,7 @@ struct Reader {
     /// The doorbell on which the serving thread sleeps.
     doorbell: Doorbell,
     ringer: Arc<Doorbell>,
+    progress: Arc<Progress>,
     /// Expires when a read has run for [`LONG_READ_THRESHOLD`].
     timer: TimerFd,
     /// Locked by the spare thread that waits for the timer. The others wait for the lock.
@@ -137,7 +145,9 @@ impl Reader {
     /// Serves until another thread has taken over.
     fn serve(&self) -> Result<(), RingError> {
         let mut serving = self.serving.lock();
+        self.progress.is_reading.store(false, Ordering::Relaxed);
         loop {
+            self.progress.turns.fetch_add(1, Ordering::Relaxed);
             while let Some(call) = serving.calls.receive()? {
                 if !self.execute(&mut serving, call) {
                     return Ok(());
@@ -198,6 +208,7 @@ impl Reader {
         }
         let takeovers = serving.takeovers;
         let message_bytes = serving.calls.message_bytes();
+        self.progress.is_reading.store(true, Ordering::Relaxed);
         let outcome = MutexGuard::unlocked(serving, || match &call.read {
             Read::Keys(read) => CallResult::Keys(self.store.read(read)),
             Read::LocalQuery(local_query) => CallResult::LocalQuery(self.store.local_query(local_query, message_bytes)),
@@ -205,6 +216,7 @@ impl Reader {
         serving.calls.finish((deadline, call), outcome);
         if serving.takeovers == takeovers {
             serving.may_be_long = false;
+            self.progress.is_reading.store(false, Ordering::Relaxed);
             return true;
         }
         serving.spares += 1;

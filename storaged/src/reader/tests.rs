@@ -63,6 +63,7 @@ impl Fixture {
             receiver: storage.receiver(Role::Gateway, CHANNEL),
             doorbell: storage.doorbell(Waiter::Reader(0)),
             ringer: storage.ringer(Waiter::Reader(0)),
+            progress: Arc::default(),
         };
         spawn(parts, "reader-test").unwrap()
     }

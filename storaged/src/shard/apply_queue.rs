@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 /// The time that a job waits for a thread before a further one is started.
 const WAIT_MAX: Duration = Duration::from_millis(25);
+/// The time within which an idle thread must start a job.
+const START_LIMIT: Duration = Duration::from_millis(500);
 /// Maximum number of threads that apply entries in one shard.
 const THREADS_MAX: usize = 8;
 
@@ -103,6 +105,13 @@ impl ApplyQueue {
         is_needed
     }
 
+    /// SUP-3: returns whether an idle thread has failed to start a job. A running job may take any time.
+    pub(super) fn is_hung(&self) -> bool {
+        let state = self.state.lock();
+        let is_late = |ready: usize| now().saturating_duration_since(state.waiting[ready].since) > START_LIMIT;
+        state.has_idle_thread && state.first_ready().is_some_and(is_late)
+    }
+
     /// Makes the threads exit.
     pub(super) fn close(&self) {
         self.state.lock().is_closed = true;
@@ -157,6 +166,24 @@ mod tests {
         assert!(queue.needs_thread());
         assert_eq!(next(&queue, None), Some(3));
         assert_eq!(next(&queue, Some(SLOW)), Some(2));
+    }
+
+    #[test]
+    fn sup_3_only_a_job_that_an_idle_thread_could_start_indicates_a_hang() {
+        let queue = ApplyQueue::default();
+        let is_hung_later = || {
+            queue.state.lock().waiting.iter_mut().for_each(|waiting| waiting.since -= 2 * START_LIMIT);
+            queue.is_hung()
+        };
+        push(&queue, SLOW, 1);
+        push(&queue, SLOW, 2);
+        assert_eq!(next(&queue, None), Some(1));
+        queue.state.lock().has_idle_thread = true;
+        assert!(!is_hung_later());
+        push(&queue, OTHER, 3);
+        assert!(is_hung_later());
+        queue.state.lock().has_idle_thread = false;
+        assert!(!is_hung_later());
     }
 
     #[test]

@@ -7,12 +7,15 @@ use nix::unistd::Pid;
 use std::fs;
 use std::time::Duration;
 
-/// Returns the thread ids of gatewayd's workers.
+/// Returns the ids of a daemon's threads whose names start with `prefix`.
+fn threads(node: &Node, daemon: &str, prefix: &str) -> Vec<Pid> {
+    let all = fs::read_dir(format!("/proc/{}/task", node.daemon_pid(daemon).unwrap())).unwrap().flatten();
+    let named = all.filter(|it| fs::read_to_string(it.path().join("comm")).is_ok_and(|it| it.starts_with(prefix)));
+    named.map(|it| Pid::from_raw(it.file_name().to_str().unwrap().parse().unwrap())).collect()
+}
+
 fn workers(node: &Node) -> Vec<Pid> {
-    let threads = fs::read_dir(format!("/proc/{}/task", node.daemon_pid("gatewayd").unwrap())).unwrap().flatten();
-    let workers =
-        threads.filter(|it| fs::read_to_string(it.path().join("comm")).is_ok_and(|it| it.starts_with("worker-")));
-    workers.map(|it| Pid::from_raw(it.file_name().to_str().unwrap().parse().unwrap())).collect()
+    threads(node, "gatewayd", "worker-")
 }
 
 /// Stops threads while `work` runs. They are traced by a thread of their own, and resume when it exits.
@@ -65,14 +68,13 @@ async fn sup_3_gatewayd_is_restarted_if_one_of_its_workers_hangs() {
 
 /// SUP-3
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sup_3_storaged_is_restarted_if_one_of_its_shards_hangs() {
-    let testbed = healthy(test_cluster(1, "")).await;
-    let node = &testbed.cluster.nodes[0];
-    let pid = node.daemon_pid("storaged").unwrap();
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
-    let last = threads.filter(|it| fs::read_to_string(it.path().join("comm")).is_ok_and(|it| it == "shard-3\n"));
-    let last = last.map(|it| Pid::from_raw(it.file_name().to_str().unwrap().parse().unwrap())).next().unwrap();
-    while_stopped(&[last], || assert!(waitpid(last, Some(WaitPidFlag::__WALL)).is_ok()));
-    node.await_restart("storaged", pid, TIMEOUT).await.unwrap();
-    put_ok(node, "k", b"v").await;
+async fn sup_3_storaged_is_restarted_if_one_of_its_shards_or_readers_hangs() {
+    for name in ["shard-3", "reader-3"] {
+        let testbed = healthy(test_cluster(1, "")).await;
+        let node = &testbed.cluster.nodes[0];
+        let (pid, hung) = (node.daemon_pid("storaged").unwrap(), threads(node, "storaged", name));
+        while_stopped(&hung, || assert!(waitpid(hung[0], Some(WaitPidFlag::__WALL)).is_ok()));
+        node.await_restart("storaged", pid, TIMEOUT).await.unwrap();
+        put_ok(node, "k", b"v").await;
+    }
 }

@@ -91,7 +91,9 @@ impl<W: BatchWriter> ShardLoop<W> {
         let mut in_a_row = 0;
         let mut last_published = now();
         loop {
-            self.turns.fetch_add(1, Ordering::Relaxed);
+            if !self.applies.is_hung() {
+                self.turns.fetch_add(1, Ordering::Relaxed);
+            }
             let next = match self.turn().await {
                 Ok(next) => next,
                 Err(exit_reason) => return exit_reason,

@@ -4,6 +4,7 @@
 //! Only the leader is limited to those cores, and all clients connect to it.
 
 mod clients;
+mod idle_memory;
 mod leader;
 mod report;
 
@@ -14,6 +15,7 @@ use crate::system::{Api, Operation, Plan, Servers, check_installed, key};
 use clap::ValueEnum;
 use clap::builder::RangedU64ValueParser;
 use clients::{Clients, KEYS};
+use idle_memory::IdleMemory;
 use leader::{Leader, Machine, Mode};
 use mareedb_api::v1::PartitionStatus;
 use mareedb_testbed::cluster::Node;
@@ -24,7 +26,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 const PARTITIONS: u64 = 8;
-/// Number of cores that the nodes see during [`Load::BusiestThread`].
+/// Number of cores that the nodes see during [`Load::BusiestThread`] and [`Load::IdleMemory`].
 const MANY_CORES: u32 = 16;
 const WARM_UP: Duration = Duration::from_millis(1_500);
 /// A throttled leader responds slowly. It must not lose its leadership for that.
@@ -37,7 +39,7 @@ pub struct Args {
     #[arg(long, value_delimiter = ',', default_values_t = [1, 2, 4, 8], value_parser = clap::value_parser!(u32).range(1..=256))]
     cores: Vec<u32>,
     /// Workloads to run.
-    #[arg(long, value_delimiter = ',', default_values = ["put", "get", "watch", "partitions", "busiest-thread"])]
+    #[arg(long, value_delimiter = ',', default_values = ["put", "get", "watch", "partitions", "busiest-thread", "idle-memory"])]
     loads: Vec<Load>,
     /// Systems that run the loads of the etcd API.
     #[arg(long, value_delimiter = ',', default_values = ["maree-etcd", "etcd"])]
@@ -78,6 +80,8 @@ enum Load {
     Partitions,
     /// Native puts and gets on eight partitions, with a leader that sees 16 cores and is not limited. Ignores --cores.
     BusiestThread,
+    /// The memory of an idle node that sees 16 cores. Ignores --cores.
+    IdleMemory,
 }
 
 /// One measurement.
@@ -105,7 +109,10 @@ impl Args {
                 runs.push(Run { api, cores, steps });
             }
         };
-        // This comes first, because later nodes inherit the CPU affinity that real cores leave to this process.
+        // These come first, because later nodes inherit the CPU affinity that real cores leave to this process.
+        for &api in &self.systems {
+            add(api, MANY_CORES, vec![Step { load: Load::IdleMemory, api, operation: Operation::Get }]);
+        }
         let native = [Api::MareeGrpc, Api::MareeRest].into_iter().flat_map(|api| {
             [Operation::Put, Operation::Get].map(|operation| Step { load: Load::BusiestThread, api, operation })
         });
@@ -140,16 +147,16 @@ pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&runs.iter().map(|run| run.api).collect::<Vec<_>>())?;
     let machine = Machine::new(args.mode, args.cores.iter().copied().max().unwrap_or(1))?;
     let dir = lock_and_empty(&args.dir)?;
-    let mut results = Results { mode: machine.mode, rows: Vec::new() };
+    let mut results = Results { mode: machine.mode, rows: Vec::new(), idle: Vec::new() };
     let mut outcome = Ok(());
     for (at, run) in runs.iter().enumerate() {
         eprintln!("cluster {} of {}: {}, cores: {}", at + 1, runs.len(), run.api, run.cores);
-        outcome = Box::pin(measure(args, &machine, &dir, run, &mut results.rows)).await;
+        outcome = Box::pin(measure(args, &machine, &dir, run, &mut results)).await;
         if outcome.is_err() {
             break;
         }
     }
-    if !results.rows.is_empty() {
+    if !results.rows.is_empty() || !results.idle.is_empty() {
         results.print();
         write_json(args.json.as_deref(), &results)?;
     }
@@ -204,7 +211,7 @@ async fn measure(
     machine: &Machine,
     dir: &RunDirectory,
     run: &Run,
-    rows: &mut Vec<Row>,
+    results: &mut Results,
 ) -> Result<(), String> {
     let servers = Box::pin(start(args, dir, run)).await?;
     let node = servers.leader(None).await.ok_or("no node reports a leader")?;
@@ -213,6 +220,10 @@ async fn measure(
     }
     let (time, processes) = (Duration::from_secs(args.seconds), servers.all_processes());
     for &step in &run.steps {
+        if step.load == Load::IdleMemory {
+            results.idle.push(IdleMemory::measure(&servers, run.api, run.cores, WARM_UP + time).await?);
+            continue;
+        }
         let mut clients = Box::pin(Clients::connect(&servers, node, step, args.clients, time)).await?;
         let mut leader = Leader::new(processes[node].iter().map(|(_, pid)| *pid).collect());
         if step.load != Load::BusiestThread {
@@ -227,7 +238,7 @@ async fn measure(
         let operation = step.operation.to_string();
         let row = Row { load: step.load, system: step.api, operation, cores: run.cores, per_second, errors, usage };
         eprintln!("  {row}");
-        rows.push(row);
+        results.rows.push(row);
     }
     servers.stop().await
 }
@@ -249,9 +260,10 @@ mod tests {
             let runs = Line::parse_from(line.split(' ')).args.runs();
             runs.iter().map(|run| (run.api, run.cores, run.steps.len())).collect()
         };
-        assert_eq!(runs("cores").len(), 1 + 4 * 3);
+        assert_eq!(runs("cores").len(), 2 + 1 + 4 * 3);
         assert_eq!(runs("cores --cores 8 --loads put,watch"), [(Api::MareeEtcd, 8, 2), (Api::Etcd, 8, 2)]);
         assert_eq!(runs("cores --cores 1,8 --loads partitions"), [(Api::MareeGrpc, 1, 1), (Api::MareeGrpc, 8, 1)]);
         assert_eq!(runs("cores --loads busiest-thread"), [(Api::MareeGrpc, MANY_CORES, 4)]);
+        assert_eq!(runs("cores --loads idle-memory"), [(Api::MareeEtcd, MANY_CORES, 1), (Api::Etcd, MANY_CORES, 1)]);
     }
 }

@@ -1,6 +1,7 @@
 //! The results, as a table and as the JSON that `scripts/chart` reads.
 
 use super::Load;
+use super::idle_memory::IdleMemory;
 use super::leader::{EMULATED_CORE, Mode, Usage};
 use crate::system::Api;
 use clap::ValueEnum;
@@ -11,6 +12,7 @@ use std::fmt;
 pub(super) struct Results {
     pub(super) mode: Mode,
     pub(super) rows: Vec<Row>,
+    pub(super) idle: Vec<IdleMemory>,
 }
 
 #[derive(Serialize)]
@@ -44,6 +46,10 @@ impl fmt::Display for Row {
 impl Results {
     /// Prints each row with its ratio to etcd on the same cores, and to the same system on the fewest cores.
     pub(super) fn print(&self) {
+        self.idle.iter().for_each(|idle| println!("{idle}"));
+        if self.rows.is_empty() {
+            return;
+        }
         match self.mode {
             Mode::Emulated => println!("The cores are emulated. Each is {:.0} % of a real one.", EMULATED_CORE * 100.0),
             Mode::Real => println!("The cores are real."),

@@ -25,6 +25,8 @@ const EVENT_INTERVAL: u32 = 32;
 /// Every second task may be one that another thread has woken. By default, a busy worker would give those 3 % of its turns.
 const REMOTE_INTERVAL: u32 = 2;
 const STACK_BYTES: usize = 4 << 20;
+/// The parts of a write up to this size are joined, because `send` costs the kernel less than `writev`.
+const JOINED_BYTES_MAX: usize = 1 << 10;
 
 thread_local! {
     static CURRENT: Cell<Option<usize>> = const { Cell::new(None) };
@@ -221,7 +223,15 @@ impl AsyncWrite for MovableStream {
         context: &mut Context<'_>,
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(self.get_mut().get()?).poll_write_vectored(context, bytes)
+        if bytes.iter().map(|part| part.len()).sum::<usize>() > JOINED_BYTES_MAX {
+            return Pin::new(self.get_mut().get()?).poll_write_vectored(context, bytes);
+        }
+        let (mut joined, mut len) = ([0; JOINED_BYTES_MAX], 0);
+        for part in bytes {
+            joined[len..len + part.len()].copy_from_slice(part);
+            len += part.len();
+        }
+        self.poll_write(context, &joined[..len])
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -136,6 +136,8 @@ spec:
               port: rest
             periodSeconds: 1
             failureThreshold: 2
+          # By default, a node starts at most one gateway worker and one storage shard for each 512 MiB of its memory
+          # limit. Raise the limit to use more cores (docs/threads.md).
           resources:
             requests:
               cpu: 500m

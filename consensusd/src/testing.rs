@@ -110,7 +110,9 @@ pub(crate) fn mock_response(state: &ReplicaState, request: &StorageRequest) -> S
             let has_snapshot = persisted.last_applied.is_some();
             StorageResponse::MaybeSnapshot(has_snapshot.then(|| persisted.clone()))
         }
-        StorageRequest::Apply { upto, .. } => StorageResponse::Applied { applied: *upto, outcomes: Vec::new() },
+        StorageRequest::Apply { upto, .. } => {
+            StorageResponse::Applied { applied: *upto, outcomes: Vec::new(), holds: Default::default() }
+        }
         _ => StorageResponse::Done,
     }
 }

@@ -9,3 +9,4 @@ pub mod raft;
 pub mod tamperlock;
 #[cfg(test)]
 mod tests;
+pub mod ticket;

@@ -14,6 +14,7 @@ use crate::messages::raft::{
     AppendRequest, AppendResponse, AppendResult, Membership, TransferError, VoteRequest, VoteResponse,
 };
 use crate::rt::Thread;
+use crate::storage::holds::AppliedHolds;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
@@ -51,6 +52,7 @@ pub struct Raft {
     restored: Option<Restored>,
     own: ReplicaId,
     timeline: Timeline,
+    holds: AppliedHolds,
     thread: Thread,
 }
 
@@ -180,7 +182,7 @@ impl Raft {
         machine: StateMachine,
     ) -> Result<Raft, String> {
         let settings = settings(config, network.cluster, clean)?;
-        let (contact, timeline) = (network.contact.clone(), network.timeline.clone());
+        let (contact, timeline, holds) = (network.contact.clone(), network.timeline.clone(), machine.holds());
         let raft = openraft::Raft::new(own.0, Arc::new(settings), network, log, machine).await;
         let inner = raft.map_err(|error| text(&error))?;
         contact.set_metrics(inner.metrics());
@@ -192,6 +194,7 @@ impl Raft {
             restored,
             own,
             timeline,
+            holds,
             thread: Thread::current(),
         })
     }
@@ -204,6 +207,11 @@ impl Raft {
     /// Returns the timestamps of the log entries' replication steps.
     pub fn timeline(&self) -> &Timeline {
         &self.timeline
+    }
+
+    /// Returns the holds and the clock as of the last applied entry.
+    pub fn holds(&self) -> &AppliedHolds {
+        &self.holds
     }
 
     /// Returns the replicas that had persisted the entry at `index` by `until`, with their times, fastest first.

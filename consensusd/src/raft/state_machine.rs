@@ -5,6 +5,7 @@ use super::convert::{from_snapshot_meta, position, to_snapshot_meta};
 use super::timeline::Timeline;
 use super::{C, Reply};
 use crate::storage::apply::apply_upto;
+use crate::storage::holds::AppliedHolds;
 use crate::storage::session::StorageSession;
 use crate::storage::unexpected_response;
 use bytes::Bytes;
@@ -46,6 +47,10 @@ impl StateMachine {
         timeline: Timeline,
     ) -> StateMachine {
         StateMachine { group, storage_session, applied, timeline }
+    }
+
+    pub(super) fn holds(&self) -> AppliedHolds {
+        self.storage_session.holds().clone()
     }
 
     async fn request(&self, request: StorageRequest) -> io::Result<StorageResponse> {

@@ -41,6 +41,7 @@ use start::Started;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use tickets::commits::Commits;
 use tickets::issuer::Issuer;
 use tokio::sync::Semaphore;
 
@@ -63,7 +64,9 @@ struct Shared {
     rpc: Arc<PeerRpc>,
     proposals: Proposals,
     reads: Reads,
+    replies: Arc<GatewayReplies>,
     issuer: Issuer,
+    commits: Commits,
     streams: Mutex<BTreeMap<ReplicaId, IncomingStream>>,
     /// Held while the first chunk of a snapshot is written and while a complete snapshot is installed.
     installing: tokio::sync::Mutex<()>,
@@ -148,8 +151,10 @@ impl Replica {
                     election_cause: election_cause.clone(),
                 },
             ),
-            reads: Reads::new(started.raft.clone(), started.route, started.rpc.clone(), replies),
+            reads: Reads::new(started.raft.clone(), started.route, started.rpc.clone(), replies.clone()),
+            replies,
             issuer: Issuer::default(),
+            commits: Commits::default(),
             route: started.route,
             range: started.range,
             raft: started.raft,
@@ -296,6 +301,10 @@ impl Replica {
         self.0.raft.leader_node()
     }
 
+    fn not_leader(&self) -> ConsensusError {
+        ConsensusError::NotLeader { leader: self.leader_node() }
+    }
+
     /// Starts writing this leader's first entry if the current term does not have one yet. Must be called periodically.
     pub fn ensure_first_entry(&self) {
         if !self.0.proposals.needs_first_entry() {
@@ -333,8 +342,9 @@ impl Replica {
         let me = self.clone();
         self.thread().spawn(async move {
             let (_, timeout) = me.raft().election_timeout();
-            match rt::timeout(timeout, me.proposals().floor().close(revision)).await {
-                Ok(()) => me.0.reads.add(call),
+            match rt::timeout(timeout, Box::pin(me.proposals().close(revision))).await {
+                Ok(Ok(term)) => me.0.reads.add_in_term(call, term),
+                Ok(Err(error)) => me.0.reads.reject(call, error),
                 Err(_) => me.0.reads.reject(call, ConsensusError::NoQuorum),
             }
         });
@@ -369,6 +379,7 @@ impl Replica {
 
 impl Group for Replica {
     fn propose(&mut self, proposals: Vec<Proposal>) {
+        let proposals = if self.group().is_meta() { self.queue_commits(proposals) } else { proposals };
         self.0.proposals.add(proposals);
     }
 

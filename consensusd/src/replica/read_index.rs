@@ -51,6 +51,13 @@ impl Reads {
         self.rounds.add(move |result| replies.read_index(call, result.map(|at| at.index)));
     }
 
+    /// Like [`Reads::add`], but the call fails unless this replica still leads in `term`.
+    pub(super) fn add_in_term(&self, call: Call, term: u64) {
+        let replies = self.replies.clone();
+        let index = move |at: LogPosition| (at.term == term).then_some(at.index).ok_or(ConsensusError::NotReady);
+        self.rounds.add(move |result| replies.read_index(call, result.and_then(index)));
+    }
+
     /// Rejects a call without a round.
     pub(super) fn reject(&self, call: Call, error: ConsensusError) {
         self.replies.read_index(call, Err(error));

@@ -240,9 +240,9 @@ impl Replica {
                 Err("the request is only valid on an append stream".into())
             }
             Request::Members { since, to } => self.change_members(since, to).await.map(|()| Response::Accepted),
-            Request::Ticket { above, term } => {
+            Request::Ticket { request, term } => {
                 let witness = term.map(|term| Witness { voter: sender, term });
-                self.issue_ticket(above, witness).await.map(Response::Ticket).map_err(|error| error.to_string())
+                self.issue_ticket(&request, witness).await.map(Response::Ticket).map_err(|error| error.to_string())
             }
             Request::Chain(_) | Request::Attest(_) => Err("not a Raft request".into()),
         }

@@ -10,9 +10,10 @@ use crate::messages::raft::{
     AppendRequest, AppendResponse, AppendResult, Membership, TransferError, VoteRequest, VoteResponse,
 };
 use crate::messages::tamperlock::{ChainRequest, ChainResponse};
+use crate::messages::ticket::{Grant, TicketRequest};
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
-use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision, Vote};
+use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Vote};
 use serde::{Deserialize, Serialize};
 
 /// A message from one node's consensusd to another's.
@@ -194,8 +195,8 @@ pub enum Request {
     },
     /// Requests a ticket from the meta group's leader (ADR 55). Added in format level 5.
     Ticket {
-        /// A revision that the ticket must exceed.
-        above: Revision,
+        /// What the ticket must exceed, and the partitions that will use it.
+        request: TicketRequest,
         /// The term of the sender's vote in the meta group, read after the need for the ticket arose. It is present if the
         /// sender and the leader form a majority.
         term: Option<u64>,
@@ -244,5 +245,5 @@ pub enum Response {
     /// The response to `Attest`.
     Attest(attest::AttestResponse),
     /// The response to `Ticket`.
-    Ticket(Revision),
+    Ticket(Grant),
 }

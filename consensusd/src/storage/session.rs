@@ -6,6 +6,7 @@
 //! already in the ring are safe: they precede the `Hello` whose response starts the next run, and storaged completes
 //! them first.
 
+use super::holds::AppliedHolds;
 use super::log_link::LogLink;
 use mareedb_ipc::wire::LogPosition;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
@@ -19,12 +20,13 @@ pub struct StorageSession {
     link: Arc<LogLink>,
     closed: Arc<AtomicBool>,
     applying: Arc<Mutex<Option<LogPosition>>>,
+    holds: AppliedHolds,
 }
 
 impl StorageSession {
     /// Creates the session for a new run.
     pub fn new(link: Arc<LogLink>) -> StorageSession {
-        StorageSession { link, closed: Arc::default(), applying: Arc::default() }
+        StorageSession { link, closed: Arc::default(), applying: Arc::default(), holds: AppliedHolds::default() }
     }
 
     /// Like [`LogLink::request`], but fails once the session is closed.
@@ -34,7 +36,16 @@ impl StorageSession {
         {
             *self.applying.lock() = Some(*upto);
         }
-        self.link.request_until(Some(self.closed.clone()), body).await
+        let response = self.link.request_until(Some(self.closed.clone()), body).await;
+        if let StorageResponse::Applied { holds, .. } = &response {
+            self.holds.set(*holds);
+        }
+        response
+    }
+
+    /// Returns the holds as of the last entry that was applied through this session.
+    pub fn holds(&self) -> &AppliedHolds {
+        &self.holds
     }
 
     /// Returns the last entry that storaged was requested to apply. Raft learns of the completion only later.

@@ -342,7 +342,7 @@ fn a_request_for_a_ticket_confirms_the_leader_only_up_to_its_term() {
     let (route, term) = requests.recv_timeout(TIMEOUT).expect("the request had no term");
     let (later, current) = (u64::MAX - 1, u64::MAX);
     for (call, term) in [(later, term + 1), (current, term)] {
-        let request = Request::Ticket { above: Revision(0), term: Some(term) };
+        let request = Request::Ticket { request: Default::default(), term: Some(term) };
         network.inject(leader, follower, encode(&Frame::Request { route, call, request }));
     }
     let first = std::iter::from_fn(|| tickets.recv_timeout(TIMEOUT).ok()).find(|call| *call >= later);

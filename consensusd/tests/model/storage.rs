@@ -337,6 +337,8 @@ impl Running<'_> {
                 }
             },
             StorageRequest::ChainStatus { .. } => StorageResponse::ChainStatus(sealed_chain().into()),
+            StorageRequest::Decisions { .. } => StorageResponse::Decisions { applied: u64::MAX, decisions: Vec::new() },
+            StorageRequest::Holds { .. } => StorageResponse::Holds(Vec::new()),
             StorageRequest::Partitions => StorageResponse::Partitions(Vec::new()),
             StorageRequest::CloneFromParent { .. } | StorageRequest::Measure { .. } => {
                 failed("the model does not support splits")
@@ -444,6 +446,11 @@ fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageResp
                     | Command::BeginSplit(_)
                     | Command::EndSplit { .. }
                     | Command::Sweep
+                    | Command::Hold(_)
+                    | Command::Release { .. }
+                    | Command::Commit(_)
+                    | Command::Round(_)
+                    | Command::Finish { .. }
                     | Command::WriteAfter { .. }
                     | Command::WriteBy { .. } => Outcome::Unsupported,
                     Command::Lead { .. } => Outcome::Led,
@@ -468,5 +475,5 @@ fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageResp
             .map(|(index, outcome)| (*index, outcome.clone()))
             .collect()
     };
-    StorageResponse::Applied { applied: upto, outcomes }
+    StorageResponse::Applied { applied: upto, outcomes, holds: Default::default() }
 }

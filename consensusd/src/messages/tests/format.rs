@@ -9,6 +9,7 @@ use crate::messages::raft::{
     VoteResponse,
 };
 use crate::messages::tamperlock::{ChainReport, ChainRequest, ChainResponse};
+use crate::messages::ticket::{Delivery, Grant, TicketRequest};
 use crate::rpc::clock_offsets::ClockEcho;
 use crate::rpc::frame::{Frame, LeaderReport, Request, Response, Route};
 use bytes::Bytes;
@@ -185,8 +186,11 @@ fn reports_and_requests_about_partitions() {
     assert_eq!(PartitionReports::decode(&later).unwrap(), reports);
     assert_encodings(vec![(Frame::PartitionReports(letter("l")), "0d 016c")]);
     assert_encodings(vec![(Request::Members { since: AT, to: None }, "0b 0209 00")]);
-    assert_encodings(vec![(Request::Ticket { above: mareedb_ipc::wire::Revision(5), term: Some(7) }, "0c 05 01 07")]);
-    assert_encodings(vec![(Response::Ticket(mareedb_ipc::wire::Revision(5)), "0c 05")]);
+    let (group, at) = (mareedb_ipc::wire::GroupId(2), mareedb_ipc::wire::Revision);
+    let request = TicketRequest { above: at(5), time: at(6), clocks: [(group, at(4))].into() };
+    assert_encodings(vec![(Request::Ticket { request, term: Some(7) }, "0c 05 06 01 02 04 01 07")]);
+    let grant = Grant { ticket: at(5), deliveries: [(group, Delivery { decisions: Vec::new(), last: at(3) })].into() };
+    assert_encodings(vec![(Response::Ticket(grant), "0c 05 01 02 00 03")]);
 }
 
 #[test]

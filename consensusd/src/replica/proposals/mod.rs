@@ -5,14 +5,14 @@
 //! block on ring space and could neither vote nor send heartbeats. Up to another quarter of the ring's size is queued
 //! here, and further commands are rejected with `Overloaded`.
 
+mod holds;
 mod own_entries;
 mod pacer;
 
 pub use own_entries::FirstEntry;
 pub use pacer::Pacer;
 
-use super::tickets::floor::Floor;
-use super::tickets::stamper::Stamper;
+use super::tickets::stamper::{Stamper, Turn};
 use super::tickets::{self, Tickets};
 use super::write_trace::{Slowest, WriteTracer};
 use crate::clock::Clock;
@@ -26,8 +26,10 @@ use crate::rt::{self, Thread};
 use crate::storage::log_link::LogLink;
 use bytes::Bytes;
 use futures::future::{Either, select};
+use futures::stream::{BoxStream, Skip};
 use futures::{Stream, StreamExt};
-use mareedb_ipc::wire::stable::command::Stamp;
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::stable::command::{Stamp, encode_command};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_planted::planted;
 use pacer::Wave;
@@ -35,6 +37,7 @@ use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
@@ -73,6 +76,8 @@ struct Shared {
     warned_of: Mutex<Option<LimitSource>>,
     slowest: Arc<Slowest>,
     stamper: Stamper,
+    /// Whether a task is resolving the holds.
+    has_hold_timer: AtomicBool,
 }
 
 #[derive(Default)]
@@ -88,6 +93,11 @@ struct Queue {
 }
 
 impl Queue {
+    /// Returns whether any command is queued or in flight.
+    fn is_busy(&self) -> bool {
+        self.running || self.proposed > 0
+    }
+
     /// Returns when the queued commands must be proposed, if they are still few compared with those in flight.
     fn grows_until(&self, units_max: usize, delay_max: Duration) -> Option<Instant> {
         let commands = self.wave.as_ref().map_or(0, |wave| wave.commands()).max(self.waiting.len());
@@ -148,6 +158,7 @@ impl Proposals {
     ) -> Proposals {
         let quarter = usize::try_from(link.capacity() / 4).unwrap_or(usize::MAX >> 4);
         let units_max = (quarter / UNIT).clamp(1, u32::MAX as usize);
+        let stamper = Stamper::new(first_entry.group, raft.holds().clone());
         Proposals(Arc::new(Shared {
             raft,
             link,
@@ -164,7 +175,8 @@ impl Proposals {
             queue_changed: Notify::new(),
             warned_of: Mutex::default(),
             slowest: Arc::default(),
-            stamper: Stamper::default(),
+            stamper,
+            has_hold_timer: AtomicBool::new(false),
         }))
     }
 
@@ -178,8 +190,9 @@ impl Proposals {
         self.0.raft.thread()
     }
 
-    pub(super) fn floor(&self) -> &Floor {
-        &self.0.stamper.floor
+    /// Returns the time that revisions follow.
+    pub(super) fn time(&self) -> Revision {
+        self.0.clock.revision()
     }
 
     /// Queues the commands received in one wake-up. Each call gets exactly one reply.
@@ -333,20 +346,17 @@ impl Proposals {
         }
         let (calls, commands): (Vec<(Call, Instant)>, Vec<Bytes>) =
             batch.into_iter().map(|proposal| ((proposal.call, proposal.arrived), proposal.command)).unzip();
-        let mut elapsed_ms = self.take_elapsed_ms(now);
-        let stamped = commands.into_iter().map(|command| {
-            let stamp = Stamp { revision: me.clock.revision(), elapsed_ms: std::mem::take(&mut elapsed_ms) };
-            stamp.prepend_with(turn.ticket, &command)
-        });
-        match me.raft.propose_all(stamped).await {
+        match self.append(&turn, commands.into_iter(), self.take_elapsed_ms(now)).await {
             Ok(results) => {
-                let (me, stamped_batch) = (me.clone(), turn.end());
+                let (proposals, in_flight) = (self.clone(), turn.end());
                 me.queue.lock().proposed += wave_commands;
                 let steps = WriteTracer::new(me.raft.clone(), me.slowest.clone());
                 rt::spawn(async move {
+                    let me = &proposals.0;
                     let results = results.map(|proposed| me.stamper.retry_if_rejected(proposed));
                     reply_to_all(&me.replies, calls, results, steps).await;
-                    drop(stamped_batch);
+                    drop(in_flight);
+                    proposals.watch_holds();
                     me.queue.lock().proposed -= wave_commands;
                     me.queue_changed.notify_waiters();
                     drop(permit);
@@ -359,6 +369,22 @@ impl Proposals {
                 }
             }
         }
+    }
+
+    /// Proposes the turn's decisions and then these commands, of which either all or none are appended. Returns the
+    /// results of the commands.
+    async fn append(
+        &self,
+        turn: &Turn<'_>,
+        commands: impl Iterator<Item = Bytes>,
+        mut elapsed_ms: u32,
+    ) -> Result<Skip<BoxStream<'static, Proposed>>, String> {
+        let mut stamp = |ticket, command: Bytes| {
+            Stamp { revision: self.time(), elapsed_ms: std::mem::take(&mut elapsed_ms) }.prepend_with(ticket, &command)
+        };
+        let mut entries = Vec::from_iter(turn.finishes.iter().map(|finish| stamp(None, encode_command(finish))));
+        entries.extend(commands.map(|command| stamp(turn.ticket, command)));
+        Ok(self.0.raft.propose_all(entries.into_iter()).await?.skip(turn.finishes.len()))
     }
 }
 

@@ -2,16 +2,17 @@
 //! They bypass the queue.
 
 use super::Proposals;
+use crate::raft::Proposed;
 use crate::replica::election_cause::ElectionCause;
 use crate::rt;
-use futures::StreamExt;
+use futures::{Stream, StreamExt};
 use mareedb_ipc::wire::stable::command::{Command, Outcome, Rules, SessionRef, Stamp, Txn, encode_command};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::ticket::Ticket;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, decode};
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The number of attempts to write a leader's first entry before the commands waiting for it are rejected.
 const FIRST_ENTRY_TRIES: u32 = 10;
@@ -27,6 +28,15 @@ pub struct FirstEntry {
     pub rules: Mutex<Option<Rules>>,
     /// The reason this node became the leader.
     pub election_cause: Arc<ElectionCause>,
+}
+
+/// Waits for the outcome of a single proposed command.
+async fn first_outcome(
+    proposed: Result<impl Stream<Item = Proposed> + Unpin, String>,
+) -> Result<Outcome, ConsensusError> {
+    let mut results = proposed.map_err(|_| ConsensusError::Uncertain)?;
+    let outcome = results.next().await.ok_or(ConsensusError::Uncertain)?.result?;
+    decode(&outcome).map_err(|_| ConsensusError::Uncertain)
 }
 
 impl Proposals {
@@ -65,6 +75,7 @@ impl Proposals {
                     let (group, cause) = (me.first_entry.group, me.first_entry.election_cause.cause());
                     tracing::info!(%group, term, ?cause, "this node became the leader");
                     me.first_entry.election_cause.clear_campaign();
+                    self.watch_holds();
                     return true;
                 }
                 // This node is no longer the leader or cannot write yet. Raft reports a restored leader before it can
@@ -131,11 +142,22 @@ impl Proposals {
     /// # Errors
     /// See [`Proposals::write`].
     pub async fn execute(&self, command: &Command) -> Result<Outcome, ConsensusError> {
+        self.execute_with(command, None).await
+    }
+
+    /// Like [`Proposals::execute`], but with a ticket that the caller has reserved.
+    pub(in crate::replica) async fn execute_with(
+        &self,
+        command: &Command,
+        ticket: Option<Ticket>,
+    ) -> Result<Outcome, ConsensusError> {
         let now = rt::now();
         if !self.write_first_entry().await {
             return Err(ConsensusError::NotLeader { leader: None });
         }
-        self.execute_stamped(command, None, now).await
+        let stamp = Stamp { revision: self.time(), elapsed_ms: self.take_elapsed_ms(now) };
+        let stamped = stamp.prepend_with(ticket, &encode_command(command));
+        first_outcome(self.0.raft.propose_all(std::iter::once(stamped)).await).await
     }
 
     /// Like [`Proposals::execute`], but with a ticket. The command takes effect only if the tickets have overtaken the
@@ -149,28 +171,14 @@ impl Proposals {
             return Err(ConsensusError::NotLeader { leader: None });
         }
         let turn = self.0.stamper.turn_with_ticket(&self.0.raft, self.0.clock.revision()).await?;
-        match self.execute_stamped(command, turn.ticket, now).await? {
+        let proposed = self.append(&turn, std::iter::once(encode_command(command)), self.take_elapsed_ms(now)).await;
+        match first_outcome(proposed).await? {
             Outcome::NeedsTicket { above } => {
                 self.0.stamper.overtake(above);
                 Err(ConsensusError::NotReady)
             }
             outcome => Ok(outcome),
         }
-    }
-
-    async fn execute_stamped(
-        &self,
-        command: &Command,
-        ticket: Option<Ticket>,
-        now: Instant,
-    ) -> Result<Outcome, ConsensusError> {
-        let stamp = Stamp { revision: self.0.clock.revision(), elapsed_ms: self.take_elapsed_ms(now) };
-        let stamped = stamp.prepend_with(ticket, &encode_command(command));
-        let proposed = self.0.raft.propose_all(std::iter::once(stamped)).await;
-        let mut results = proposed.map_err(|_| ConsensusError::Uncertain)?;
-        let proposed = results.next().await.ok_or(ConsensusError::Uncertain)?;
-        let outcome = proposed.result?;
-        decode(&outcome).map_err(|_| ConsensusError::Uncertain)
     }
 
     /// Proposes an entry that only advances the clock, without waiting for it to be applied (see

@@ -2,14 +2,22 @@
 //!
 //! The meta group's leader issues them (`issuer`), each node requests them for all of its partitions ([`Tickets`]), and
 //! a partition's leader stamps its batches with them (`stamper`, `floor`).
+//!
+//! Tickets also deliver the decisions of transactions across partitions (ADR 70). The meta leader makes them (`commits`)
+//! and tracks them (`ledger`), and a partition's leader proposes them (`finishes`, `hold_timer`).
 
-pub(super) mod floor;
+pub(super) mod commits;
+mod finishes;
+mod floor;
+pub(super) mod hold_timer;
 pub(super) mod issuer;
+mod ledger;
 pub(super) mod stamper;
 
 use super::Replica;
 use super::rounds::Rounds;
 use crate::messages::raft::VoteRequest;
+use crate::messages::ticket::{Delivery, Grant, TicketRequest};
 use crate::rpc::PeerRpc;
 use crate::rpc::frame::{Request, Response, Route};
 use crate::rpc::round_trips::Distance;
@@ -17,9 +25,10 @@ use crate::rt;
 use futures::FutureExt;
 use futures::future::{Either, select};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
-use mareedb_ipc::wire::{ReplicaId, Revision};
+use mareedb_ipc::wire::{GroupId, ReplicaId, Revision};
 use mareedb_planted::planted;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -36,7 +45,7 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Clone)]
 pub struct Tickets {
     shared: Arc<Shared>,
-    rounds: Rounds<Revision>,
+    rounds: Rounds<Arc<Grant>>,
 }
 
 #[derive(Default)]
@@ -45,9 +54,35 @@ struct Shared {
     meta: Mutex<Weak<super::Shared>>,
     /// The revision that the next ticket must exceed.
     above: AtomicU64,
+    /// The latest time at which a partition has requested a ticket.
+    time: AtomicU64,
+    /// The partitions that are waiting for a ticket with their applied clocks, and the number of callers for each.
+    waiting: Mutex<BTreeMap<(GroupId, Revision), usize>>,
     is_in_use: AtomicBool,
     /// The last ticket, which only a planted fault reads.
     last: AtomicU64,
+}
+
+/// Has every request name a partition for as long as it exists. The caller cannot know which request will serve it.
+struct Waiting<'a> {
+    shared: &'a Shared,
+    partition: (GroupId, Revision),
+}
+
+impl Waiting<'_> {
+    fn new(shared: &Shared, partition: (GroupId, Revision)) -> Waiting<'_> {
+        *shared.waiting.lock().entry(partition).or_default() += 1;
+        Waiting { shared, partition }
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        let mut waiting = self.shared.waiting.lock();
+        if let Some(others @ 1..) = waiting.remove(&self.partition).map(|callers| callers - 1) {
+            waiting.insert(self.partition, others);
+        }
+    }
 }
 
 impl Tickets {
@@ -84,16 +119,33 @@ impl Tickets {
     /// # Errors
     /// Returns an error if no leader of the meta group responds within an election timeout.
     pub async fn take(&self, above: Revision) -> Result<Revision, ConsensusError> {
+        Ok(self.request(above, Revision(0)).await?.ticket)
+    }
+
+    /// Like [`Tickets::take`], but for a partition that has applied a clock. Also returns its later decisions (TXN-8).
+    async fn take_for(
+        &self,
+        (group, clock): (GroupId, Revision),
+        above: Revision,
+        time: Revision,
+    ) -> Result<(Revision, Delivery), ConsensusError> {
+        let _waiting = Waiting::new(&self.shared, (group, clock));
+        let grant = self.request(above, time).await?;
+        Ok((grant.ticket, grant.deliveries.get(&group).cloned().unwrap_or_default()))
+    }
+
+    async fn request(&self, above: Revision, time: Revision) -> Result<Arc<Grant>, ConsensusError> {
         self.exceed(above);
+        self.shared.time.fetch_max(time.0, Ordering::Relaxed);
         planted!(TicketCached => {
-            let last = Revision(self.shared.last.load(Ordering::Relaxed));
-            if (1..last.unix_ms() + 200).contains(&above.unix_ms()) {
-                return Ok(last);
+            let ticket = Revision(self.shared.last.load(Ordering::Relaxed));
+            if (1..ticket.unix_ms() + 200).contains(&above.max(time).unix_ms()) {
+                return Ok(Arc::new(Grant { ticket, ..Grant::default() }));
             }
         });
-        let ticket = self.rounds.next().await?;
-        planted!(TicketCached => self.shared.last.store(ticket.0, Ordering::Relaxed));
-        Ok(ticket)
+        let grant = self.rounds.next().await?;
+        planted!(TicketCached => self.shared.last.store(grant.ticket.0, Ordering::Relaxed));
+        Ok(grant)
     }
 }
 
@@ -102,13 +154,25 @@ fn leader_of(meta: &Replica) -> Option<ReplicaId> {
 }
 
 impl Shared {
-    async fn request(self: Arc<Self>) -> Result<Revision, ConsensusError> {
+    fn next_request(&self) -> TicketRequest {
+        TicketRequest {
+            above: Revision(self.above.load(Ordering::Relaxed)),
+            time: Revision(self.time.load(Ordering::Relaxed)),
+            // The lowest clock of each partition comes last, and replaces the others.
+            clocks: self.waiting.lock().keys().rev().fold(BTreeMap::new(), |mut clocks, (group, clock)| {
+                clocks.insert(*group, *clock);
+                clocks
+            }),
+        }
+    }
+
+    async fn request(self: Arc<Self>) -> Result<Arc<Grant>, ConsensusError> {
         let meta = || self.meta.lock().upgrade().map(Replica).ok_or(ConsensusError::NotReady);
         let (_, timeout) = meta()?.raft().election_timeout();
         let attempts = async {
             loop {
-                if let Some(ticket) = request_once(&meta()?, Revision(self.above.load(Ordering::Relaxed))).await {
-                    return Ok(ticket);
+                if let Some(grant) = request_once(&meta()?, self.next_request()).await {
+                    return Ok(Arc::new(grant));
                 }
                 rt::sleep(RETRY_DELAY).await;
             }
@@ -124,17 +188,17 @@ async fn voted_term(meta: &Replica) -> Option<u64> {
 }
 
 /// Requests a ticket from the current leader. Returns `None` if it fails or is replaced.
-async fn request_once(meta: &Replica, above: Revision) -> Option<Revision> {
+async fn request_once(meta: &Replica, request: TicketRequest) -> Option<Grant> {
     let leader = leader_of(meta)?;
     let response = pin!(async {
         if leader == meta.id() {
-            return meta.issue_ticket(above, None).await.ok();
+            return meta.issue_ticket(&request, None).await.ok();
         }
         let term = if meta.is_majority_with(leader) { voted_term(meta).await } else { None };
         let addr = meta.rpc().addresses().resolve(meta.raft().members().location(leader)?);
         let route = Route { from: meta.id(), to: leader, ..meta.route() };
-        match meta.rpc().call_idempotent(&addr, route, Request::Ticket { above, term }).await {
-            Ok(Response::Ticket(ticket)) => Some(ticket),
+        match meta.rpc().call_idempotent(&addr, route, Request::Ticket { request, term }).await {
+            Ok(Response::Ticket(grant)) => Some(grant),
             _ => None,
         }
     });
@@ -144,7 +208,7 @@ async fn request_once(meta: &Replica, above: Revision) -> Option<Revision> {
         }
     });
     match select(response, replaced).await {
-        Either::Left((ticket, _)) => ticket,
+        Either::Left((grant, _)) => grant,
         Either::Right(_) => None,
     }
 }

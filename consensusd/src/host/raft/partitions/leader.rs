@@ -16,7 +16,7 @@ use crate::rt;
 use crate::storage::log_link::LogLink;
 use bytes::Bytes;
 use mareedb_ipc::wire::partition::PartitionState;
-use mareedb_ipc::wire::stable::command::Command;
+use mareedb_ipc::wire::stable::command::{Command, Outcome};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest};
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, Split};
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
@@ -33,6 +33,8 @@ const TASKS_MAX: usize = 2;
 const PAUSE: Duration = Duration::from_millis(5);
 /// Pause after a task that could not be done. A leader without a majority fails every proposal immediately.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Pause before a split that waits for holds is proposed again. It keeps out new holds meanwhile.
+const BLOCKED_PAUSE: Duration = Duration::from_millis(20);
 /// Age at which a split key is recomputed, because keys have been added and deleted.
 const SPLIT_KEY_TTL_MS: u64 = 60_000;
 /// Number of maximum election timeouts within one term before each attempt to transfer to the preferred leader.
@@ -264,6 +266,7 @@ impl LeaderHandler<'_> {
                     tracing::debug!(%group, %reason, "failed to commit a partition command");
                     RETRY_PAUSE
                 }
+                (Ok(Outcome::Blocked { .. }), _) => BLOCKED_PAUSE,
                 // A sweep yields half of the time to writes.
                 (Ok(_), Command::Sweep) => rt::now().saturating_duration_since(started).max(PAUSE),
                 (Ok(_), command) => {

@@ -1,0 +1,81 @@
+//! Resolves the parts of transactions that a partition holds, without any help from their coordinators (ADR 70).
+
+use super::Proposals;
+use crate::replica::tickets::hold_timer::{CHECK_INTERVAL, HoldTimer};
+use crate::rt;
+use futures::StreamExt;
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::stable::command::{Command, encode_command};
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
+use std::sync::atomic::Ordering;
+
+impl Proposals {
+    /// Closes a revision, and returns the term in which this replica did so as the leader (PART-10).
+    pub(in crate::replica) async fn close(&self, revision: Revision) -> Result<u64, ConsensusError> {
+        let me = &self.0;
+        // TXN-9: the holds of earlier terms are known only once an entry of this one is applied.
+        match (me.raft.leading_term(), self.write_first_entry().await) {
+            (Some(term), true) => me.stamper.close(revision, self.resolve(revision)).await.map(|()| term),
+            _ => Err(ConsensusError::NotLeader { leader: me.raft.leader_node() }),
+        }
+    }
+
+    /// Fetches the partition's decisions even if it has no holds, and reports them as applied.
+    pub fn fetch_decisions(&self) {
+        self.start_hold_timer();
+    }
+
+    /// Starts the timer if there is anything to resolve. Call this whenever the leader's entries were applied.
+    pub(super) fn watch_holds(&self) {
+        if self.0.stamper.has_open_transactions() {
+            self.start_hold_timer();
+        }
+    }
+
+    fn start_hold_timer(&self) {
+        if !self.0.has_hold_timer.swap(true, Ordering::Relaxed) {
+            let me = self.clone();
+            self.thread().spawn(async move {
+                me.run_hold_timer().await;
+                // No entry can have been applied since the last check, because that happens on this thread (RAFT-8).
+                me.0.has_hold_timer.store(false, Ordering::Relaxed);
+            });
+        }
+    }
+
+    async fn run_hold_timer(&self) {
+        let me = &self.0;
+        let mut timer = HoldTimer::new(rt::now(), me.raft.holds().get());
+        let mut needs_ticket = !me.stamper.has_open_transactions();
+        while me.raft.leading_term().is_some() && (needs_ticket || me.stamper.has_open_transactions()) {
+            me.raft.wake();
+            rt::sleep(CHECK_INTERVAL).await;
+            let is_busy = me.queue.lock().is_busy();
+            if let Some(above) = timer.check(rt::now(), me.raft.holds().get(), is_busy) {
+                needs_ticket = false;
+                if let Err(error) = Box::pin(self.resolve(above)).await {
+                    tracing::debug!(group = %me.first_entry.group, %error, "failed to resolve holds");
+                }
+            }
+        }
+    }
+
+    /// Takes a ticket above a revision, proposes its decisions, and drops the holds whose deadlines it exceeds. Returns
+    /// the revision of the last decision.
+    async fn resolve(&self, above: Revision) -> Result<Revision, ConsensusError> {
+        let me = &self.0;
+        if !self.write_first_entry().await {
+            return Err(ConsensusError::NotLeader { leader: None });
+        }
+        let turn = me.stamper.turn_after_ticket(&me.raft, above, self.time()).await?;
+        let ticket = turn.ticket.expect("the turn was taken with a ticket");
+        let has_expired = me.raft.holds().get().earliest_deadline.is_some_and(|deadline| deadline < ticket.revision);
+        if has_expired || !turn.finishes.is_empty() {
+            let tick = has_expired.then(|| encode_command(&Command::Tick));
+            let results = self.append(&turn, tick.into_iter(), 0).await.map_err(|_| ConsensusError::Uncertain)?;
+            let _in_flight = turn.end();
+            results.map(|proposed| me.stamper.retry_if_rejected(proposed)).count().await;
+        }
+        Ok(ticket.after)
+    }
+}

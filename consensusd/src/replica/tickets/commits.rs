@@ -1,0 +1,218 @@
+//! Commits transactions across partitions on the leader of the meta group (ADR 70). All waiting commits share one log
+//! entry, a *round*, and one round is in flight at a time.
+
+use crate::gateway_replies::Call;
+use crate::group::Proposal;
+use crate::replica::Replica;
+use crate::rt;
+use bytes::Bytes;
+use mareedb_ipc::wire::stable::command::{Command, Outcome, as_commit};
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
+use mareedb_ipc::wire::stable::ticket::Ticket;
+use mareedb_ipc::wire::stable::two_phase::{Commit, Decision, ROUND_COMMITS_MAX, Round, revision_in_round};
+use mareedb_ipc::wire::{GroupId, Revision, decode};
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// The least time between the starts of two rounds. Each uses up tickets, which must not outrun the time.
+const ROUND_INTERVAL: Duration = Duration::from_millis(1);
+/// How long delivered decisions wait for a round with commits, before one is logged only to delete them.
+const CLEANUP_DELAY: Duration = Duration::from_millis(100);
+/// The size of the commits after which a round is full.
+const ROUND_BYTES_MAX: usize = 512 << 10;
+/// The number of waiting commits above which more are rejected. They would hardly meet their deadlines.
+const WAITING_MAX: usize = 4 * ROUND_COMMITS_MAX;
+
+/// The work for the next rounds.
+#[derive(Default)]
+pub(in crate::replica) struct Commits {
+    queue: Mutex<Queue>,
+    /// Notified when commits are queued.
+    queued: Notify,
+}
+
+#[derive(Default)]
+struct Queue {
+    waiting: VecDeque<(Commit, Proposal)>,
+    /// Whether partitions have reported decisions as applied since the last round started.
+    has_delivered: bool,
+    /// Whether a task is running rounds.
+    running: bool,
+}
+
+impl Queue {
+    /// Dequeues the commits of the next round.
+    fn next_round(&mut self, bytes_max: usize) -> Vec<(Commit, Proposal)> {
+        let mut total = 0;
+        let fitting = self.waiting.iter().take(ROUND_COMMITS_MAX).take_while(|(_, proposal)| {
+            let is_first = total == 0;
+            total += proposal.command.len();
+            is_first || total <= bytes_max
+        });
+        let count = fitting.count();
+        self.has_delivered = false;
+        self.waiting.drain(..count).collect()
+    }
+}
+
+/// Returns the decisions that a round has added, or `None` if its outcomes do not show them. Outcomes that were restored
+/// from sessions after a restart of storaged can hide a commit.
+fn new_decisions(ticket: Revision, commits: &[Commit], outcomes: &[Bytes]) -> Option<Vec<(GroupId, Decision)>> {
+    let mut decisions = Vec::new();
+    for (position, commit) in commits.iter().enumerate() {
+        match decode::<Outcome>(outcomes.get(position)?).ok()? {
+            Outcome::Committed { revision } if revision == revision_in_round(ticket, position) => {
+                decisions.extend(commit.decisions(revision));
+            }
+            // A duplicate has the revision of its first attempt.
+            Outcome::Committed { .. } | Outcome::Aborted => {}
+            _ => return None,
+        }
+    }
+    Some(decisions)
+}
+
+impl Replica {
+    /// Queues the commits among a group's proposals, and returns the other proposals.
+    pub(in crate::replica) fn queue_commits(&self, proposals: Vec<Proposal>) -> Vec<Proposal> {
+        let mut others = Vec::new();
+        let mut queue = self.0.commits.queue.lock();
+        for proposal in proposals {
+            match as_commit(&proposal.command) {
+                None => others.push(proposal),
+                Some(_) if !self.raft().is_leader() => self.0.replies.proposed(proposal.call, Err(self.not_leader())),
+                Some(_) if queue.waiting.len() >= WAITING_MAX => {
+                    self.0.replies.proposed(proposal.call, Err(ConsensusError::Overloaded));
+                }
+                Some(commit) => queue.waiting.push_back((commit, proposal)),
+            }
+        }
+        if !queue.waiting.is_empty() {
+            self.0.commits.queued.notify_waiters();
+            self.start_rounds(&mut queue);
+        }
+        others
+    }
+
+    /// Makes sure that a round follows, which deletes the delivered decisions.
+    pub(super) fn schedule_cleanup(&self) {
+        let mut queue = self.0.commits.queue.lock();
+        queue.has_delivered = true;
+        self.start_rounds(&mut queue);
+    }
+
+    fn start_rounds(&self, queue: &mut Queue) {
+        if !std::mem::replace(&mut queue.running, true) {
+            let me = self.clone();
+            self.thread().spawn(async move { me.run_rounds().await });
+        }
+    }
+
+    async fn run_rounds(&self) {
+        let commits = &self.0.commits;
+        loop {
+            let queued = commits.queued.notified();
+            let is_cleanup = {
+                let mut queue = commits.queue.lock();
+                queue.running = !queue.waiting.is_empty() || queue.has_delivered;
+                if !queue.running {
+                    return;
+                }
+                queue.waiting.is_empty()
+            };
+            if is_cleanup {
+                let _ = rt::timeout(CLEANUP_DELAY, queued).await;
+            }
+            let next_start = rt::now() + ROUND_INTERVAL;
+            let bytes_max = ROUND_BYTES_MAX.min(self.rpc().command_limit().effective().bytes / 2);
+            let waiting = commits.queue.lock().next_round(bytes_max);
+            Box::pin(self.run_round(waiting)).await;
+            if rt::now() < next_start {
+                rt::sleep_until(next_start).await;
+            }
+        }
+    }
+
+    /// Decides these commits, and replies to each.
+    async fn run_round(&self, waiting: Vec<(Commit, Proposal)>) {
+        let (mut commits, mut calls): (Vec<Commit>, Vec<Call>) = Default::default();
+        for (commit, proposal) in waiting {
+            // ONCE-2: the client of an expired command may have given up.
+            if proposal.deadline.has_passed() {
+                self.0.replies.proposed(proposal.call, Err(ConsensusError::NotReady));
+            } else {
+                commits.push(commit);
+                calls.push(proposal.call);
+            }
+        }
+        let (outcomes, error) = match self.decide(commits).await {
+            Ok(outcomes) => (outcomes, ConsensusError::Uncertain),
+            Err(error) => (Vec::new(), error),
+        };
+        let mut outcomes = outcomes.into_iter();
+        for call in calls {
+            self.0.replies.proposed(call, outcomes.next().ok_or_else(|| error.clone()));
+        }
+    }
+
+    /// Logs a round, and returns the encoded outcome of each commit.
+    async fn decide(&self, commits: Vec<Commit>) -> Result<Vec<Bytes>, ConsensusError> {
+        let term = self.raft().leading_term().ok_or_else(|| self.not_leader())?;
+        let mut state = self.lock_ledger(term).await?;
+        if commits.is_empty() && !state.ledger.has_delivered() {
+            return Ok(Vec::new());
+        }
+        let (revision, delivered) = state.ledger.start_round(self.proposals().time());
+        let ticket = Ticket { revision, term: state.term, after: Revision(0) };
+        let is_covered = self.cover(revision).await.is_ok();
+        drop(state);
+        let round = Command::Round(Box::new(Round { commits: commits.clone(), delivered }));
+        let outcomes = match is_covered {
+            false => Err(ConsensusError::NotReady),
+            true => self.proposals().execute_with(&round, Some(ticket)).await.and_then(|outcome| match outcome {
+                Outcome::Round(outcomes) => Ok(outcomes),
+                // The meta group has yet to raise its format level.
+                Outcome::Unsupported => Err(ConsensusError::NotReady),
+                _ => Err(ConsensusError::Uncertain),
+            }),
+        };
+        let decisions = outcomes.as_ref().ok().and_then(|outcomes| new_decisions(revision, &commits, outcomes));
+        self.0.issuer.end_round(ticket, decisions).await;
+        outcomes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mareedb_ipc::wire::stable::command::SessionRef;
+    use mareedb_ipc::wire::stable::two_phase::TxnId;
+    use mareedb_ipc::wire::{RandomId, encode};
+
+    #[test]
+    fn only_a_commit_at_its_own_position_is_a_new_decision() {
+        let (ticket, groups) = (Revision(1 << 14), [GroupId(1), GroupId(2)]);
+        let commit = Commit {
+            origin: SessionRef { session: RandomId(1), sequence: 1, low_water: 1 },
+            id: TxnId(RandomId(2)),
+            succeeded: true,
+            participants: groups.into(),
+            writers: Vec::new(),
+            deadline: Revision(u64::MAX),
+            result: None,
+        };
+        let decided = |outcomes: &[Outcome]| {
+            let outcomes = Vec::from_iter(outcomes.iter().map(|outcome| Bytes::from(encode(outcome))));
+            let decisions = new_decisions(ticket, &[commit.clone(), commit.clone()], &outcomes)?;
+            Some(Vec::from_iter(decisions.into_iter().map(|(group, decision)| (group, decision.revision))))
+        };
+        let revision = revision_in_round(ticket, 0);
+        let (new, earlier) = (Outcome::Committed { revision }, Outcome::Committed { revision: Revision(7) });
+        assert_eq!(decided(&[new.clone(), new.clone()]), Some(groups.map(|group| (group, revision)).into()));
+        assert_eq!(decided(&[earlier, Outcome::Aborted]), Some(Vec::new()));
+        assert_eq!(decided(&[Outcome::BelowLowWater, Outcome::Aborted]), None);
+        assert_eq!(decided(&[new]), None);
+    }
+}

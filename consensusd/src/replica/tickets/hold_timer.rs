@@ -1,0 +1,88 @@
+//! Decides when a leader with holds takes a ticket of its own, to learn its decisions or to let a hold expire (ADR 70).
+//! This affects only liveness.
+
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::stable::two_phase::HOLD_MS;
+use mareedb_ipc::wire::storage::HoldStatus;
+use std::time::{Duration, Instant};
+
+/// The interval between checks, which is also the idle time before the first ticket. A commit usually takes less.
+pub(in crate::replica) const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// The longest time between two tickets.
+const TICKET_INTERVAL_MAX: Duration = Duration::from_millis(100);
+
+pub(in crate::replica) struct HoldTimer {
+    /// The partition's clock at the last check.
+    clock: Revision,
+    /// When the partition was last active or a ticket was due, and the idle time after which the next one is.
+    idle: (Instant, Duration),
+    last_ticket: Instant,
+    /// A time, and the highest deadline that a hold can have had then.
+    sample: Option<(Instant, Revision)>,
+}
+
+impl HoldTimer {
+    pub(in crate::replica) fn new(now: Instant, status: HoldStatus) -> HoldTimer {
+        HoldTimer { clock: status.clock, idle: (now, CHECK_INTERVAL), last_ticket: now, sample: None }
+    }
+
+    /// Returns the revision that a ticket must exceed, if one is due. A partition that `is_busy` gets its decisions with
+    /// its batches.
+    pub(in crate::replica) fn check(&mut self, now: Instant, status: HoldStatus, is_busy: bool) -> Option<Revision> {
+        if std::mem::replace(&mut self.clock, status.clock) != status.clock || is_busy {
+            self.idle = (now, CHECK_INTERVAL);
+        }
+        let (above, (since, pause)) = (self.overdue(now, status), self.idle);
+        if now < since + pause && now < self.last_ticket + TICKET_INTERVAL_MAX {
+            return None;
+        }
+        (self.idle, self.last_ticket) = ((now, TICKET_INTERVAL_MAX.min(2 * pause)), now);
+        Some(above)
+    }
+
+    /// Returns a revision at or above the deadlines of the holds that have lasted too long, or 0. Revisions that are
+    /// ahead of the time would not reach those deadlines by themselves.
+    fn overdue(&mut self, now: Instant, status: HoldStatus) -> Revision {
+        let Some(earliest) = status.earliest_deadline else {
+            self.sample = None;
+            return Revision(0);
+        };
+        let latest = Revision(status.clock.0.saturating_add(Revision::from_unix_ms(HOLD_MS).0)).max(earliest);
+        let (since, deadline) = self.sample.filter(|(_, deadline)| earliest <= *deadline).unwrap_or((now, latest));
+        self.sample = Some((since, deadline));
+        if now >= since + Duration::from_millis(HOLD_MS) { deadline } else { Revision(0) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the status of a partition whose oldest hold is from `held_ms`.
+    fn status(clock_ms: u64, held_ms: u64) -> HoldStatus {
+        let earliest_deadline = Some(Revision::from_unix_ms(held_ms + HOLD_MS));
+        HoldStatus { clock: Revision::from_unix_ms(clock_ms), count: 1, earliest_deadline }
+    }
+
+    /// Returns the time of each ticket and the time that it must exceed, in milliseconds.
+    fn tickets(until_ms: u64, is_busy: bool, status_at: impl Fn(u64) -> HoldStatus) -> Vec<(u64, u64)> {
+        let start = crate::rt::now();
+        let mut timer = HoldTimer::new(start, status_at(0));
+        let check = |ms| Some((ms, timer.check(start + Duration::from_millis(ms), status_at(ms), is_busy)?.unix_ms()));
+        (5..=until_ms).step_by(5).filter_map(check).collect()
+    }
+
+    #[test]
+    fn an_idle_leader_asks_soon_and_a_busy_one_rarely() {
+        let times = |is_busy| Vec::from_iter(tickets(300, is_busy, |_| status(7, 7)).into_iter().map(|(ms, _)| ms));
+        assert_eq!(times(false), [5, 15, 35, 75, 155, 255]);
+        assert_eq!(times(true), [100, 200, 300]);
+    }
+
+    #[test]
+    fn only_a_hold_that_lasts_a_second_makes_the_tickets_jump() {
+        let first_jump = |tickets: Vec<(u64, u64)>| tickets.into_iter().find(|(_, above)| *above > 0);
+        assert_eq!(first_jump(tickets(3_000, true, |_| status(9, 7))), Some((1_100, 9 + HOLD_MS)));
+        assert_eq!(first_jump(tickets(3_000, true, |ms| status(ms + 50, ms))), None);
+    }
+}

@@ -6,6 +6,7 @@
 //! It also makes a recovered partition adopt its leases again.
 
 use super::expiry::{expire_due, expiring};
+use super::first_keys::FirstKeys;
 use super::{LeaseService, PROPOSAL_TIMEOUT};
 use crate::auth::ReadConsistency;
 use crate::router::{PartitionRef, unexpected_response};
@@ -15,6 +16,7 @@ use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::stable::command::{Op, OpResult};
 use mareedb_ipc::wire::stable::local_query::{LeaseStatus, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::stable::shared_lease::RECOVERED_TTL_MS;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -81,22 +83,18 @@ impl LeaseService {
         deadline: Instant,
     ) -> Result<(Vec<Bytes>, bool), ApiError> {
         let limit = self.router.page_items(0);
+        let first = &Mutex::new(FirstKeys::default());
         let query = |part: PartitionRef| async move {
-            self.router.query_partition(&part, LocalQueryKind::LeaseKeys { lease, limit }, consistency, deadline).await
+            let query = LocalQueryKind::LeaseKeys { lease, limit };
+            let response = self.router.query_partition(&part, query, consistency, deadline).await?;
+            let LocalQueryResponse::LeaseKeys(keys, more) = response else { return Err(unexpected_response()) };
+            first.lock().add(&part.range.start, (keys, more), limit as usize);
+            Ok::<_, ApiError>(())
         };
-        let mut all = Vec::new();
         let ranges = self.router.ranges_of_lease(lease, consistency, deadline).await?;
-        for response in self.router.for_each_partition(&ranges, deadline, query).await? {
-            let LocalQueryResponse::LeaseKeys(keys, more) = response else {
-                return Err(unexpected_response());
-            };
-            all.extend(keys);
-            if more || all.len() > limit as usize {
-                all.truncate(limit as usize);
-                return Ok((all, true));
-            }
-        }
-        Ok((all, false))
+        self.router.for_each_partition(&ranges, deadline, query).await?;
+        let first = std::mem::take(&mut *first.lock());
+        Ok(first.finish())
     }
 
     /// LEASE-10: the first partition may have dropped a recovered one from the adopters of leases that have keys there.

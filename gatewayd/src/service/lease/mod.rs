@@ -3,6 +3,7 @@
 mod adopted;
 mod endings;
 mod expiry;
+mod first_keys;
 mod narrowing;
 mod renewal_check;
 mod renewals;

@@ -6,6 +6,7 @@ mod buffer_budget;
 mod catch_up;
 mod encodings;
 mod feed;
+mod gather;
 mod idle;
 mod index;
 mod limits;

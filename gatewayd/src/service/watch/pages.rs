@@ -147,7 +147,7 @@ impl Feeds {
         }
         let first: Vec<_> =
             parts.iter().map(|part| self.page_of(part, query, query.after.clone(), false, until)).collect();
-        let mut pages = try_join_all(first).await?;
+        let mut pages = super::gather::gather(first, PAGE_BYTES).await?;
         if waits && target_revision(&pages, query.until, false).is_none() {
             let parts = &parts;
             let wait =

@@ -285,9 +285,11 @@ async fn etcd_21_lists_of_keys_with_a_long_common_prefix_wait_for_each_other() {
     let testbed = etcd_cluster(1, LITTLE_MEMORY).await;
     let client = EtcdClient::new(testbed.cluster.nodes[0].etcd());
     let keys: Vec<_> = (10..18).map(|number| format!("big/{}{number}", "k".repeat(400_000))).collect();
+    client.leases().lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
     for key in &keys {
-        client.put(key, "v").await.unwrap();
+        client.kv().put(pb::PutRequest { lease: 7, ..put(key, "v") }).await.unwrap();
     }
+    client.put("unleased", "v").await.unwrap();
     let (ascending, descending) = (range("big/"), sorted(SortOrder::Descend, SortTarget::Key, 0));
     let is_complete = |list: &pb::RangeResponse, is_descending: bool| {
         let mut found: Vec<_> = list.kvs.iter().map(|kv| &kv.key[..]).collect();
@@ -311,7 +313,11 @@ async fn etcd_21_lists_of_keys_with_a_long_common_prefix_wait_for_each_other() {
             assert!(is_complete(&list, at == 1));
         }
     };
-    let all = tokio::time::timeout(TIMEOUT, async { tokio::join!(lists, Box::pin(several)) });
+    let leased = async {
+        let found = client.leases().lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 7, keys: true }).await;
+        assert!(found.unwrap().get_ref().keys.iter().map(|key| &key[..]).eq(keys.iter().map(String::as_bytes)));
+    };
+    let all = tokio::time::timeout(TIMEOUT, async { tokio::join!(lists, Box::pin(several), Box::pin(leased)) });
     all.await.expect("the lists should not block each other");
 }
 

@@ -8,6 +8,7 @@ use crate::router::unexpected_response;
 use bytes::Bytes;
 use mareedb_api::etcd as pb;
 use mareedb_api::keys::next_key;
+use mareedb_config::bounds::KEY_BYTES_MAX;
 use mareedb_ipc::wire::stable::etcd::Span;
 use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
 
@@ -43,12 +44,18 @@ impl EtcdService {
                 return Err(self.router.deny(caller, &grant, ORIGIN.operation, "read all keys of the lease").into());
             }
             let Some((first, last)) = items.first().zip(items.last()) else { break };
-            start.get_or_insert_with(|| first.key.clone());
+            start.get_or_insert_with(|| Bytes::copy_from_slice(&first.key[..first.key.len().min(KEY_BYTES_MAX)]));
             (end, has_more) = (next_key(&last.key), more);
             if kept.take_if(|list| !list.keep(&mut snapshot, items, !more)).is_some() {
                 snapshot.hold(None);
             }
+            // Only a scan waits for the memory of a long position.
+            if end.len() > KEY_BYTES_MAX + 1 && (has_more || kept.is_none()) {
+                (kept, end, has_more) = (None, Bytes::new(), false);
+            }
         }
+        // A scan may find further keys, whose permissions are checked as they are streamed.
+        let is_authorized = kept.is_some();
         let mut list = match kept {
             Some(list) => list,
             // The index of a lease's keys has no history, so a response that must be read twice scans their range.
@@ -58,7 +65,7 @@ impl EtcdService {
                 snapshot.select(&selection, Filter::lease(lease), Scan::new(&selection.span, None)).await?.1
             }
         };
-        if list.is_kept() && snapshot.is_small() {
+        if is_authorized && snapshot.is_small() {
             return Ok(Listed::whole(list.take_kept().into_iter().map(|item| item.key).collect()));
         }
         list.shape = Shape::Keys;

@@ -290,6 +290,11 @@ fn row(it: &v1::PartitionStatus) -> Vec<String> {
         Some(name) if it.leader_pinned && it.leader != it.preferred_leader => format!(" (pinned to {name})"),
         _ => pinned(it.leader_pinned).to_owned(),
     };
+    let waiting = match it.waiting_transactions {
+        0 => String::new(),
+        1 => ", 1 transaction waits".to_owned(),
+        count => format!(", {count} transactions wait"),
+    };
     vec![
         label(it.id),
         boundary(&it.start),
@@ -297,7 +302,7 @@ fn row(it: &v1::PartitionStatus) -> Vec<String> {
         it.bytes.map_or_else(|| "-".to_owned(), size),
         it.leader.clone().unwrap_or_else(|| "-".to_owned()) + &leader_pin,
         nodes.into_iter().map(node).collect::<Vec<_>>().join(" ") + pinned(it.replicas_pinned),
-        it.state.replace('_', " "),
+        it.state.replace('_', " ") + &waiting,
     ]
 }
 

@@ -3,6 +3,7 @@
 use crate::bft::storage::recovery::Restored;
 use crate::gateway_replies::Call;
 use crate::members::Metadata;
+use crate::messages::partition_report::OpenPart;
 use crate::replica::Replica;
 use crate::tamperlock::compare::Comparison;
 use bytes::Bytes;
@@ -73,6 +74,8 @@ pub(super) enum PartitionEvent {
     TaskFinished(GroupId),
     /// The split key that was measured for a partition at the given epoch.
     Measured(GroupId, u64, Option<Bytes>),
+    /// The undelivered decisions, unless storaged did not return them, and the holds that were read.
+    Transactions { decided: Option<Vec<OpenPart>>, held: Vec<OpenPart> },
 }
 
 /// The result of a task for one group's chain.

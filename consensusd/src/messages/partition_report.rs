@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::stable::partition::SplitRejection;
-use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId, WireError, decode_first, encode};
+use mareedb_ipc::wire::stable::two_phase::TxnId;
+use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId, Revision, WireError, decode_first, encode};
 use serde::{Deserialize, Serialize};
 
 /// A node's reports on the partitions it leads, sent three times per second.
@@ -61,6 +62,24 @@ pub struct Survivor {
     pub is_intact: bool,
     /// The nodes of the voters in its log: one set, or two during joint consensus.
     pub voters: Vec<Vec<NodeId>>,
+    /// The last revision that it has applied, if it is a partition that takes tickets.
+    pub clock: Option<Revision>,
+    /// The first of the parts that a recovery may lose. For a partition, these are its decisions above `clock`. For the
+    /// meta group, they are the holds in the sender's replicas.
+    pub parts: Vec<OpenPart>,
+    /// Whether there are more such parts.
+    pub has_more_parts: bool,
+}
+
+/// A partition's part of a transaction across partitions, which may not be applied yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenPart {
+    /// The transaction.
+    pub id: TxnId,
+    /// The partition.
+    pub partition: GroupId,
+    /// The transaction's revision, or the deadline of a hold.
+    pub revision: Revision,
 }
 
 /// The settings of a node that serves the etcd API.

@@ -9,13 +9,16 @@ use crate::members::{Metadata, PartitionRecord, Role};
 use crate::messages::partition_report::Survivor;
 use crate::messages::raft::next_era;
 use mareedb_ipc::wire::stable::members::{MembersError, MembersErrorKind};
+use mareedb_ipc::wire::stable::two_phase::TxnId;
 use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
 use mareedb_planted::planted;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The nodes that are online, each with the survivors that it reports.
 pub type Online<'a> = BTreeMap<NodeId, &'a [Survivor]>;
 
+/// The approximate limit for a list in an error message, which gRPC sends in a header.
+const LIST_BYTES_MAX: usize = 2_000;
 const NOTHING_TO_DO: &str = "Nothing was changed. If it does not serve, maree-db-cli cluster status shows the cause.";
 
 /// Returns the usable replica that would win an election.
@@ -26,6 +29,40 @@ fn best<'a>(metadata: &Metadata, online: &Online<'a>, group: GroupId) -> Option<
     all.filter(|(_, it)| it.group == group && it.last.is_some() && is_usable(it))
         .max_by_key(|(node, it)| (it.last, it.is_intact, *node))
         .filter(|(_, it)| it.is_intact)
+}
+
+/// Describes the transactions across partitions that a recovery may leave applied in only some of them (ADR 70).
+fn transactions_at_risk(online: &Online<'_>, survivor: &Survivor) -> String {
+    let mut text = String::new();
+    let mut list = |heading: &str, mut items: Vec<String>, has_more: bool| {
+        let shown = items.first().map_or(0, |item| LIST_BYTES_MAX / item.len());
+        if has_more || items.len() > shown {
+            items.truncate(shown);
+            items.push("and more".to_owned());
+        }
+        if !items.is_empty() {
+            text += &format!(". {heading}: {}", items.join(", "));
+        }
+    };
+    if survivor.group.is_meta() {
+        // No node needs to have all partitions.
+        let reports = || online.values().flat_map(|survivors| survivors.iter()).filter(|it| it.group.is_meta());
+        let mut holders: BTreeMap<TxnId, BTreeSet<GroupId>> = BTreeMap::new();
+        for part in reports().flat_map(|it| &it.parts) {
+            holders.entry(part.id).or_default().insert(part.partition);
+        }
+        let describe = |(id, groups): (TxnId, BTreeSet<GroupId>)| {
+            format!("{id} (held in {})", Vec::from_iter(groups.iter().map(GroupId::to_string)).join(" and "))
+        };
+        let heading = "These transactions across partitions may lose their decisions, and then keep only the parts that \
+                       were already applied";
+        list(heading, holders.into_iter().map(describe).collect(), reports().any(|it| it.has_more_parts));
+    } else if let Some(clock) = survivor.clock {
+        let heading = "The committed transactions with these revisions wait for it, and may lose their parts in it";
+        list(heading, survivor.parts.iter().map(|part| part.revision.0.to_string()).collect(), survivor.has_more_parts);
+        text += &format!(". Any transaction across partitions after revision {} may be left incomplete", clock.0);
+    }
+    text
 }
 
 /// Chooses the replica from which a group continues, given the names of the nodes that the operator declares `lost`.
@@ -82,8 +119,9 @@ pub fn choose<'a>(
         return Err(precondition_failed(
             format!(
                 "nothing was changed yet: {group} would continue from {}, whose log ends at entry {index} of term \
-                 {term}. Any later writes that its offline nodes acknowledged would be lost",
-                info.name
+                 {term}. Any later writes that its offline nodes acknowledged would be lost{}",
+                info.name,
+                transactions_at_risk(online, survivor)
             ),
             format!(
                 "If those nodes can return, start them instead. Otherwise keep them off for good, and run: \

@@ -12,6 +12,7 @@ mod headline;
 mod node_reports;
 mod placement;
 mod security;
+mod transactions;
 
 pub(crate) use chains::{CHAIN_MISMATCH, tamperlock};
 pub(crate) use explain::{Explain, finding, level};
@@ -245,6 +246,7 @@ pub(crate) fn diagnose(input: &DiagnosticInput<'_>, view: &ClusterView, report_f
     if verdict != Verdict::NoQuorum {
         notices.extend(placement::notices(view));
     }
+    notices.extend(transactions::notices(view));
     notices.extend(chains::notices(&input.chains, input.now_ms));
     let etcd = etcd::status(input, view);
     notices.extend(etcd.iter().flat_map(|status| etcd::notices(input, view, status)));

@@ -52,6 +52,7 @@ fn status(view: &ClusterView, group: &GroupView) -> v1::PartitionStatus {
         failures_tolerated: u32::try_from(available.saturating_sub(quorum)).unwrap_or(u32::MAX),
         replicas_pinned: partition.are_replicas_pinned,
         leader_pinned: partition.is_leader_pinned,
+        waiting_transactions: partition.waiting_transactions,
     }
 }
 

@@ -65,4 +65,8 @@ pub struct PartitionView {
     pub is_quarantined: bool,
     /// The commit index that a leader last reported.
     pub committed: Option<u64>,
+    /// The number of committed transactions that the partition has not reported as applied for a second or more.
+    pub waiting_transactions: u64,
+    /// The revisions of the first few of them.
+    pub waiting_revisions: Vec<Revision>,
 }

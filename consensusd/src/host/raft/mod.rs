@@ -30,6 +30,7 @@ use leadership::{Leadership, LeadershipHandler};
 use mareedb_ipc::wire::gateway::FromConsensus;
 use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::stable::members::MembersError;
+use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, META_GROUP, Revision};
 use mareedb_planted::planted;
 use metadata::MetadataSync;
@@ -76,8 +77,10 @@ impl RaftMode {
         &mut self.groups
     }
 
-    pub(super) fn metadata(&self) -> &MetadataSync {
-        &self.metadata
+    /// Adds what only this mode knows to the view.
+    pub(super) fn complete_view(&self, view: &mut ClusterView) {
+        self.metadata.complete_view(view);
+        self.partitions.complete_view(view);
     }
 
     pub(super) fn leaders(&self) -> &Leaders {
@@ -131,7 +134,7 @@ impl RaftMode {
             return;
         }
         let RaftMode { groups, partitions, .. } = self;
-        partitions.read_if_due(&node.io, groups, now);
+        partitions.read_if_due(&node.io, &node.cluster, groups, now);
         partitions.lead_if_due(&node.io, &node.cluster, groups, &leader_policy(node, groups), now);
         partitions.tick_if_due(&node.io, &node.cluster, groups, &mut node.tamperlock, now);
         self.reports(node).report_if_due(now);
@@ -227,7 +230,9 @@ impl RaftMode {
             RaftEvent::LeaderResponded(group, confirmed) => {
                 self.coordinator.partitions.leader_responded(schedule, group, confirmed)
             }
-            RaftEvent::Partition(event) => self.partitions.handle_event(io, cluster, &self.tickets, schedule, event),
+            RaftEvent::Partition(event) => {
+                self.partitions.handle_event(io, cluster, &self.groups, &self.tickets, schedule, event)
+            }
         }
     }
 

@@ -98,6 +98,7 @@ fn view(sources: &Sources<'_>, id: GroupId, record: &PartitionRecord) -> GroupVi
         is_local: record.replicas.iter().find(is_own).is_some_and(is_complete),
         is_quarantined: [id, META_GROUP].iter().any(|group| sources.quarantined.contains(group)),
         committed: last.map(|report| report.committed),
+        ..PartitionView::default()
     };
     GroupView {
         range: KeyRange { start: record.start.clone(), ..KeyRange::full() },

@@ -174,9 +174,12 @@ fn reports_and_requests_about_partitions() {
         last: Some(AT),
         is_intact: true,
         voters: vec![vec![NodeId(4)]],
+        clock: Some(mareedb_ipc::wire::Revision(5)),
+        parts: Vec::new(),
+        has_more_parts: false,
     }];
     let (reports, bytes) =
-        (PartitionReports { survivors, ..reports }, [bytes, hex("01 02 03 010209 01 010104")].concat());
+        (PartitionReports { survivors, ..reports }, [bytes, hex("01 02 03 010209 01 010104 0105 00 00")].concat());
     assert_eq!(reports.encode(), bytes);
     let unrecorded =
         vec![UnrecordedSplit { parent: GroupId(2), child: GroupId(4), at: letter("m"), is_cloneable: true }];

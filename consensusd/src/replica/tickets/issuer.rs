@@ -116,7 +116,7 @@ impl Replica {
             // The index covers the rounds of earlier terms and processes, and any whose outcome was lost.
             let at = self.raft().read_index().await?;
             let ceiling = if state.term < at.term { self.read_ceiling(at).await? } else { Revision(0) };
-            let decisions = self.read_decisions(at).await?;
+            let decisions = self.read_decisions(at.index).await?;
             let ledger = Ledger::new(ceiling.max(state.ledger.highest()), decisions);
             *state = State { term: at.term, ledger, is_outdated: false };
         }
@@ -178,13 +178,13 @@ impl Replica {
         }
     }
 
-    /// Reads the group's decisions once the entry at `confirmed` is applied.
-    async fn read_decisions(&self, confirmed: LogPosition) -> Result<Vec<(GroupId, Decision)>, ConsensusError> {
+    /// Reads the group's decisions in the order of their partitions and revisions. Fails unless `index` is applied.
+    pub(crate) async fn read_decisions(&self, index: u64) -> Result<Vec<(GroupId, Decision)>, ConsensusError> {
         let mut all: Vec<(GroupId, Decision)> = Vec::new();
         loop {
             let after = all.last().map(|(group, decision)| (*group, decision.revision));
             match self.0.link.request(StorageRequest::Decisions { after }).await {
-                StorageResponse::Decisions { applied, decisions } if applied >= confirmed.index => {
+                StorageResponse::Decisions { applied, decisions } if applied >= index => {
                     if decisions.is_empty() {
                         return Ok(all);
                     }

@@ -1,8 +1,9 @@
 //! Tests the recovery of a single partition.
 
 use super::*;
-use mareedb_consensusd::messages::partition_report::Survivor;
+use mareedb_consensusd::messages::partition_report::{OpenPart, Survivor};
 use mareedb_consensusd::partitions::{meta_recovery, recovery};
+use mareedb_ipc::wire::stable::two_phase::TxnId;
 
 const GROUP: GroupId = GroupId(1);
 
@@ -18,7 +19,10 @@ fn recover(model: &Model, logs: &[(u64, u64, bool)], lost: &[u64]) -> Result<Met
     let survivor = |(node, &(term, index, is_intact))| {
         let replica = model.metadata.partitions[&GROUP].on(node).unwrap().id;
         let voters = vec![(1..=5).map(NodeId).collect()];
-        (node, [Survivor { group: GROUP, replica, last: Some(LogPosition { term, index }), is_intact, voters }])
+        let (last, at) = (Some(LogPosition { term, index }), mareedb_ipc::wire::Revision);
+        let part = OpenPart { id: TxnId(mareedb_ipc::wire::RandomId(1)), partition: GROUP, revision: at(80) };
+        let (clock, parts) = (Some(at(70)), vec![part]);
+        (node, [Survivor { group: GROUP, replica, last, is_intact, voters, clock, parts, has_more_parts: false }])
     };
     let survivors: Vec<_> = (1..).map(NodeId).zip(logs).map(survivor).collect();
     let online = survivors.iter().map(|(node, own)| (*node, &own[..])).collect();
@@ -33,6 +37,7 @@ fn rec_5_a_recovery_needs_a_lost_majority_and_names_the_best_survivor_first() {
         (&[log; 3][..], &[4, 5][..], "a majority of the voters of partition 1 is online"),
         (&[(2, 7, true), log], &[], "from node1, whose log ends at entry 7 of term 2"),
         (&[(2, 7, false), log], &[4, 5], "from node2, whose log ends at entry 9 of term 1"),
+        (&[log; 2], &[], "parts in it: 80. Any transaction across partitions after revision 70"),
         (&[log; 2], &[2, 3, 4, 5], "node2 is online"),
         (&[(1, 9, false)], &[2, 3, 4, 5], "no online node has an intact"),
     ] {

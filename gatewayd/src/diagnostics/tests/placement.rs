@@ -35,3 +35,16 @@ fn a_shortfall_of_replicas_is_reported() {
         assert_eq!(fixture.title(), title);
     }
 }
+
+#[test]
+fn transactions_are_reported_while_their_partition_is_unavailable() {
+    let mut fixture = in_zones([None; 3]);
+    let waiting_revisions = vec![mareedb_ipc::wire::Revision(7)];
+    let waiting = PartitionView { waiting_transactions: 3, waiting_revisions, ..Default::default() };
+    fixture.view.groups[1].partition = Some(waiting);
+    assert_eq!(fixture.diagnose().0.notices, []);
+    fixture.view.groups[1].leader = None;
+    let notices = fixture.diagnose().0.notices;
+    let notice = notices.iter().find(|notice| notice.code == "TRANSACTIONS_WAITING").unwrap();
+    assert_eq!(notice.message, "3 committed transactions wait for partition 1, at revisions 7 and 2 more");
+}

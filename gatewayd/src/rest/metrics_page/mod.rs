@@ -40,6 +40,12 @@ pub(super) fn text(router: &Router, watches: &WatchService, status_pages: &Statu
         "Whether this node's wall clock is more than cluster.max_clock_offset_ms ahead of a majority (1) or not (0).",
         u64::from(view.is_some_and(clock_ahead)),
     );
+    let partitions = view.map_or(&[][..], ClusterView::partitions).iter().flat_map(|group| &group.partition);
+    out.gauge(
+        "mareedb_transaction_parts_waiting",
+        "Parts of committed transactions that have waited for their partitions for a second or more.",
+        partitions.map(|partition| partition.waiting_transactions).sum::<u64>(),
+    );
     appends(&mut out, &router.calls().appends(), view);
     storage(&mut out, status_pages);
     etcd::usage(&mut out, status_pages.storage.read(Cell::EtcdUsage).flatten());

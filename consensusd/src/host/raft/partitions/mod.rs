@@ -8,6 +8,7 @@ pub(super) mod recovery;
 pub(super) mod reports;
 mod sleep;
 pub(super) mod survivors;
+mod transactions;
 
 use super::leadership::policy::LeaderPolicy;
 use crate::host::cluster::Cluster;
@@ -22,6 +23,7 @@ use etcd::is_usable;
 use leader::LeaderHandler;
 use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
+use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,6 +59,7 @@ pub(crate) struct Partitions {
     idle: sleep::Idle,
     heartbeats: heartbeats::Heartbeats,
     elections: elections::Elections,
+    transactions: transactions::OpenTransactions,
 }
 
 impl Partitions {
@@ -76,8 +79,14 @@ impl Partitions {
         self.check.expire();
     }
 
-    /// Polls storaged for the partition states.
-    pub(super) fn read_if_due(&mut self, io: &Io, groups: &Groups, now: u64) {
+    /// Adds the transactions that wait for each partition to the view.
+    pub(super) fn complete_view(&self, view: &mut ClusterView) {
+        self.transactions.complete_view(view);
+    }
+
+    /// Polls storaged for the partition states and the open transactions.
+    pub(super) fn read_if_due(&mut self, io: &Io, cluster: &Cluster, groups: &Groups, now: u64) {
+        self.transactions.read_if_due(io, cluster, groups, now);
         // storaged does not announce the first entry of the etcd group.
         if !self.states.contains_key(&ETCD_GROUP) && groups.get(ETCD_GROUP).is_some_and(|own| own.raft().is_leader()) {
             self.read.within(now, CHECK_MS);
@@ -155,6 +164,7 @@ impl Partitions {
         &mut self,
         io: &Io,
         cluster: &Cluster,
+        groups: &Groups,
         tickets: &Tickets,
         schedule: &mut Schedule,
         event: PartitionEvent,
@@ -178,6 +188,10 @@ impl Partitions {
                     self.check.within(now, batch_ms);
                     schedule.partition_report.within(now, batch_ms);
                 }
+            }
+            PartitionEvent::Transactions { decided, held } => {
+                self.transactions.update(decided, held);
+                self.transactions.remind_leaders(groups);
             }
             PartitionEvent::TaskFinished(group) => self.task_finished(group),
             PartitionEvent::Measured(group, epoch, split_key) => {

@@ -165,7 +165,7 @@ impl ReportHandler<'_> {
             partitions,
             behind,
             etcd: own_etcd_settings(self.io),
-            survivors: survivors(self.cluster, self.groups, &self.partitions.leaders, self.tamperlock, now),
+            survivors: survivors(self.cluster, self.groups, self.partitions, self.tamperlock, now),
         };
         let frame = Frame::PartitionReports(reports.encode());
         for addr in self.cluster.member_addrs() {

@@ -1,5 +1,6 @@
 //! This node's part in the recovery of a single group ([`crate::partitions::recovery`]).
 
+use super::Partitions;
 use crate::bootstrap::Bootstrap;
 use crate::host::cluster::Cluster;
 use crate::host::groups::Groups;
@@ -22,6 +23,8 @@ use mareedb_ipc::wire::stable::members::MembersError;
 use mareedb_ipc::wire::stable::partition::Split;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, ReplicaId};
 
+/// The number of parts of transactions that a survivor lists.
+const PARTS_MAX: usize = 100;
 const OFFLINE_RECOVERY: &str = "Use maree-db-server recover; see docs/runbooks/lost-majority.md.";
 
 /// Returns a split that the lost replicas of a recovered partition completed without its survivor.
@@ -44,7 +47,7 @@ pub(crate) fn no_partitions() -> MembersError {
 pub(super) fn survivors(
     cluster: &Cluster,
     groups: &Groups,
-    leaders: &Leaders,
+    partitions: &Partitions,
     tamperlock: &TamperLock,
     now: u64,
 ) -> Vec<Survivor> {
@@ -54,7 +57,7 @@ pub(super) fn survivors(
     let is_offline = |node: NodeId| metadata.is_removed(node) || !cluster.is_node_online(node, now);
     let is_at_risk = |replica: &&Replica| match metadata.partitions.get(&replica.group()) {
         Some(record) => {
-            leaders.current(replica.group(), now, OFFLINE_MS).is_none()
+            partitions.leaders.current(replica.group(), now, OFFLINE_MS).is_none()
                 && record.replicas.iter().any(|it| is_offline(it.node))
         }
         None => replica.group().is_meta() && metadata.current_nodes().any(|(id, _)| is_offline(*id)),
@@ -62,12 +65,17 @@ pub(super) fn survivors(
     let survivor = |replica: &Replica| {
         let members = replica.raft().members();
         let nodes = |set: Vec<ReplicaId>| set.iter().filter_map(|id| Some(members.location(*id)?.node)).collect();
+        let clock = partitions.states.get(&replica.group()).and_then(|state| state.ticket_clock);
+        let parts = partitions.transactions.at_risk(replica.group(), clock.unwrap_or_default());
         Survivor {
             group: replica.group(),
             replica: replica.id(),
             last: replica.log().last().max(replica.applied()),
             is_intact: tamperlock.quarantine(replica.group()).is_none(),
             voters: members.voter_sets().into_iter().map(nodes).collect(),
+            clock,
+            parts: parts.iter().take(PARTS_MAX).copied().collect(),
+            has_more_parts: parts.len() > PARTS_MAX,
         }
     };
     groups.all().filter(is_at_risk).map(survivor).collect()

@@ -75,7 +75,7 @@ impl Requests {
 
     fn addrs_to_add(&self) -> impl Iterator<Item = &String> {
         self.pending.iter().filter_map(|pending| match &pending.request.action {
-            MembersAction::Add { addr, .. } => Some(addr),
+            MembersAction::Add { addr, .. } | MembersAction::Admit { addr } => Some(addr),
             _ => None,
         })
     }

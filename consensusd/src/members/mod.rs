@@ -5,6 +5,7 @@
 //! coordinator reads the metadata and memberships and resumes. This module contains only pure functions;
 //! [`crate::host`] executes the steps.
 
+pub mod announcements;
 mod initial;
 pub mod plan;
 pub mod records;

@@ -80,6 +80,7 @@ pub fn next(metadata: &Metadata, observed: &Observations, me: NodeId) -> Option<
         None => metadata.zones.get(id).cloned(),
     };
     next.zones = next.current_nodes().filter_map(|(id, _)| Some((*id, zone(id)?))).collect();
+    next.settle_announcements(metadata);
     next.cluster.next_level = next_level(metadata, observed);
     if is_saved(metadata, observed) {
         next.cluster.level = metadata.cluster.next_level;

@@ -233,6 +233,7 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
         level: mareedb_ipc::wire::stable::command::LEVEL,
         saved_level: mareedb_ipc::wire::stable::command::LEVEL,
         access: None,
+        announced: Vec::new(),
         partition_settings: Default::default(),
         other_settings: Vec::new(),
     }

@@ -58,6 +58,7 @@ impl Services {
         tokio::spawn(watch::run_periodic_work(self.watches.clone()));
         tokio::spawn(self.watches.clone().wake_on_policy_change());
         tokio::spawn(self.backups.clone().track_restores());
+        tokio::spawn(self.cluster.clone().admit_expected());
         tokio::spawn(self.etcd.clone().track_leader());
         tokio::spawn(self.etcd.clone().cover_events());
     }

@@ -4,6 +4,7 @@ use super::bft::BftView;
 use super::partition::{PartitionSettings, PartitionView};
 use super::stable::hello::{NodeIdentity, Reason};
 use super::stable::log::KeyRange;
+use super::stable::members::Announcement;
 use super::{GroupId, LogPosition, NodeId, ReplicaId};
 use mareedb_planted::planted;
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,8 @@ pub struct ClusterView {
     pub has_metadata: bool,
     /// The members, ordered by id.
     pub members: Vec<MemberView>,
+    /// The announcements about members and about nodes that have yet to be started, ordered by id.
+    pub announced: Vec<(NodeId, Announcement)>,
     /// Whether this node was added to the cluster and has not received all data yet.
     pub is_missing_data: bool,
     /// The reason why a replica on this node is in quarantine, if one is.
@@ -65,6 +68,11 @@ impl ClusterView {
     pub fn may_have_level(&self, level: u32) -> bool {
         planted!(SavedLevelIgnored => return self.level >= level);
         self.level >= level || self.saved_level >= level
+    }
+
+    /// Returns the nodes that have an id, but have not been started yet.
+    pub fn unstarted(&self) -> impl Iterator<Item = &(NodeId, Announcement)> {
+        self.announced.iter().filter(|(id, _)| self.member(*id).is_none())
     }
 
     /// Returns whether the cluster is known to have no other member.

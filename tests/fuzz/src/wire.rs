@@ -319,6 +319,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         saved_level: 4,
         licence: String::new(),
         access: None,
+        announced: Vec::new(),
     };
     let from_consensus = [
         FromConsensus::View(Box::new(view)),

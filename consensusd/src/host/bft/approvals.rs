@@ -151,6 +151,9 @@ impl ApprovalHandler<'_> {
                     "See docs/partitions.md.",
                 )));
             }
+            MembersAction::Expect { .. } | MembersAction::Admit { .. } | MembersAction::Relocate { .. } => {
+                Err(rejected("BFT mode does not serve the etcd API"))
+            }
             MembersAction::InstallLicence { text } => {
                 self.io.save_record(NodeRecord { name: LICENCE.into(), value: encode(text).into() });
                 self.records.licence.clone_from(text);

@@ -99,9 +99,11 @@ impl Cluster {
             || self.io.rpc.addresses().get(node).is_some_and(|addr| self.peers.is_online(&addr, now))
     }
 
-    /// Returns the addresses at which this node searches for members: `cluster.peers` and the discovered ones.
+    /// Returns the addresses at which this node searches for members: `cluster.peers`, the discovered ones, and those
+    /// that an operator has announced.
     pub(crate) fn known_addrs(&self) -> impl Iterator<Item = &String> {
-        self.reachability.configured.iter().chain(&self.reachability.discovered.0)
+        let announced = self.metadata().into_iter().flat_map(|metadata| metadata.next_addrs());
+        self.reachability.configured.iter().chain(&self.reachability.discovered.0).chain(announced)
     }
 
     /// Resolves all member addresses again, because the metadata may have newer ones.
@@ -181,6 +183,8 @@ impl Cluster {
             targets.extend(connected.map(|addr| (addr, None)));
         }
         targets.extend(new_nodes.iter().map(unexpected));
+        let unstarted = self.metadata().into_iter().flat_map(|metadata| metadata.unstarted());
+        targets.extend(unstarted.map(|(_, announced)| unexpected(&announced.addr)));
         // Dial this node's previous address. If the same node responds there, the data directory was cloned.
         let me = formed.members.iter();
         let me = me.filter(|member| Some(member.id) == self.my_id());

@@ -109,6 +109,7 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
         blocked: sources.rejection.or_else(|| sources.bootstrap.and_then(Bootstrap::rejection)).cloned(),
         has_metadata: sources.metadata.is_some(),
         members,
+        announced: sources.metadata.map(Metadata::announcements).unwrap_or_default(),
         is_missing_data,
         quarantine: sources.quarantine.clone(),
         groups,

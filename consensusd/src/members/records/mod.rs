@@ -12,13 +12,16 @@ use crate::messages::raft::Membership;
 use bytes::Bytes;
 use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Op, Txn};
-use mareedb_ipc::wire::stable::members::{AUDIT_RECORD_PREFIX, AuditRecord, ETCD_RECORD_KEY, POLICY_RECORD_KEY};
+use mareedb_ipc::wire::stable::members::{
+    AUDIT_RECORD_PREFIX, Announcement, AuditRecord, ETCD_RECORD_KEY, POLICY_RECORD_KEY,
+};
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, ReplicaId, WireError, decode_first, encode};
 use mareedb_planted::planted;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+const ANNOUNCED: &str = "announced";
 const CLUSTER: &str = "cluster";
 const NODE: &str = "node/";
 const LICENCE: &str = "licence";
@@ -131,6 +134,8 @@ pub struct Metadata {
     pub zones: BTreeMap<NodeId, String>,
     /// The `recoveries` record: for each partition that is being recovered, the survivor and its lowest new term.
     pub recoveries: BTreeMap<GroupId, (ReplicaId, u64)>,
+    /// The `announced` record. An id without a member record is reserved for a node that has not been started.
+    pub announced: BTreeMap<NodeId, Announcement>,
 }
 
 fn value<T: Serialize>(record: &T) -> Bytes {
@@ -156,6 +161,7 @@ impl Metadata {
             etcd: None,
             zones: BTreeMap::new(),
             recoveries: BTreeMap::new(),
+            announced: BTreeMap::new(),
         }
     }
 
@@ -183,7 +189,7 @@ impl Metadata {
         let (mut nodes, mut licence) = (BTreeMap::new(), String::new());
         let (mut partitions, mut placement) = (BTreeMap::new(), PartitionSettings::default());
         let (mut predecessors, mut etcd, mut zones) = (Vec::new(), None, BTreeMap::new());
-        let mut recoveries = BTreeMap::new();
+        let (mut recoveries, mut announced) = (BTreeMap::new(), BTreeMap::new());
         for (key, value) in items {
             // Skip keys written by newer versions.
             let Ok(key) = std::str::from_utf8(key) else {
@@ -203,6 +209,8 @@ impl Metadata {
                 etcd = Some(parse(value)?);
             } else if key == RECOVERIES {
                 recoveries = parse(value)?;
+            } else if key == ANNOUNCED {
+                announced = parse(value)?;
             } else if key == ZONES {
                 zones = parse(value)?;
             } else if key == LICENCE {
@@ -222,6 +230,7 @@ impl Metadata {
             etcd,
             zones,
             recoveries,
+            announced,
         }))
     }
 
@@ -249,6 +258,9 @@ impl Metadata {
         }
         if self.recoveries != before.recoveries {
             txn.success.push(Op::Put { key: RECOVERIES.into(), value: value(&self.recoveries) });
+        }
+        if self.announced != before.announced {
+            txn.success.push(Op::Put { key: ANNOUNCED.into(), value: value(&self.announced) });
         }
         if self.zones != before.zones {
             txn.success.push(Op::Put { key: ZONES.into(), value: value(&self.zones) });

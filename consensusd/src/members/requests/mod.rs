@@ -151,8 +151,7 @@ impl Add<'_> {
                 record.is_lost = true;
             }
         }
-        let id = next.cluster.next_node;
-        next.cluster.next_node = NodeId(id.0 + 1);
+        let id = next.take_node_id(&[addr, node.addr.as_str()]);
         let info = NodeInfo {
             name: name.clone(),
             incarnation: node.incarnation,
@@ -341,11 +340,17 @@ pub fn check_partitions(
     }
 }
 
-/// Returns the metadata with a node's pending addition or removal cancelled.
+/// Returns the metadata with a node's pending addition or removal cancelled. A node that has not been started is named
+/// by its address.
 ///
 /// # Errors
 /// Returns an error if no change is in progress for the node, or if it is too late to cancel.
 pub fn cancel(metadata: &Metadata, voters: &BTreeSet<NodeId>, name: &str) -> Result<Metadata, MembersError> {
+    if let Some((id, _)) = metadata.unstarted_at(name) {
+        let mut next = metadata.clone();
+        next.announced.remove(&id);
+        return Ok(next);
+    }
     let joining =
         |(_, record): &(&NodeId, &MemberRecord)| record.info.name == name && record.state != NodeState::Member;
     let mut in_progress = metadata.current_nodes().filter(joining);

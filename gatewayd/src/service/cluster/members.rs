@@ -63,7 +63,9 @@ pub(crate) fn no_member(view: &ClusterView, name: &str) -> ApiError {
 
 /// Rejects a malformed address before any node tries to connect to it.
 fn check_addr(action: &MembersAction) -> Result<(), ApiError> {
-    let MembersAction::Add { addr, .. } = action else {
+    let (MembersAction::Add { addr, .. } | MembersAction::Expect { addr, .. } | MembersAction::Relocate { addr, .. }) =
+        action
+    else {
         return Ok(());
     };
     let is_valid = addr

@@ -1,5 +1,6 @@
 //! Cluster administration: membership changes, drains and leadership transfers.
 
+mod expected;
 mod leadership;
 mod members;
 

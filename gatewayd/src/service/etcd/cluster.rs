@@ -5,11 +5,23 @@ use crate::auth::{Caller, ReadConsistency, Requirement, Transport};
 use crate::router::{PartitionRef, restoring};
 use crate::view::etcd_url;
 use mareedb_api::{ApiError, ErrorCode, etcd as pb};
-use mareedb_ipc::wire::view::MemberView;
-use mareedb_ipc::wire::{ETCD_GROUP, Revision};
+use mareedb_ipc::wire::view::{ClusterView, MemberView};
+use mareedb_ipc::wire::{ETCD_GROUP, NodeId, Revision};
 use tokio::time::Instant;
 
 const OPERATION: &str = "etcd_status";
+
+/// Returns whether etcd clients see a member as a learner, and so drop it from their endpoints. As in release 0.3.0,
+/// they do not for one that was added with `--reads-only`, because it serves all calls.
+fn is_shown_as_learner(view: &ClusterView, member: &MemberView) -> bool {
+    member.joining || (member.reads_only && view.announced.iter().any(|(id, it)| *id == member.id && it.is_learner))
+}
+
+/// Returns the peer address of a node, which is the announced one until the node has been started there.
+pub(super) fn peer_addr(view: &ClusterView, node: NodeId) -> Option<&str> {
+    let announced = view.announced.iter().find(|(id, it)| *id == node && !it.addr.is_empty());
+    announced.map(|(_, it)| it.addr.as_str()).or_else(|| Some(view.member(node)?.addr.as_str()))
+}
 
 impl EtcdService {
     /// Checks that this node is ready and can read the etcd keys.
@@ -70,7 +82,7 @@ impl EtcdService {
             raft_index: replica.and_then(|replica| replica.committed).map_or(0, |position| position.index),
             raft_applied_index: replica.and_then(|replica| replica.applied).map_or(0, |position| position.index),
             errors: no_leader.into_iter().chain(alarms).chain(view.quarantine.clone()).collect(),
-            is_learner: view.me.id.and_then(|me| view.member(me)).is_some_and(|me| me.joining),
+            is_learner: view.me.id.and_then(|me| view.member(me)).is_some_and(|me| is_shown_as_learner(&view, me)),
         })
     }
 
@@ -99,27 +111,35 @@ impl EtcdService {
             view => view,
         };
         let view = view.filter(|view| !view.members.is_empty()).ok_or(EtcdError::NoLeader)?;
-        let uses_tls = caller.client.transport != Transport::Plain;
-        let members = view.members.iter().map(|member| self.member(member, uses_tls, has_permission)).collect();
-        Ok(pb::MemberListResponse { header: self.header(Revision(0)), members })
+        Ok(pb::MemberListResponse { header: self.header(Revision(0)), members: self.members(caller, &view, has_permission) })
     }
 
-    pub(super) fn member(&self, member: &MemberView, uses_tls: bool, with_details: bool) -> pb::Member {
-        let has_tls = !self.router.peers().is_plain(&member.addr);
-        // A TLS client gets no URL for a member that it could reach only in plaintext.
-        let url = etcd_url(member, uses_tls && has_tls).filter(|url| !uses_tls || url.starts_with("https://"));
-        let public = pb::Member {
-            id: self.member_id(member.id),
-            client_ur_ls: url.into_iter().collect(),
-            // Clients drop learners from their endpoints, but a permanent learner serves all calls.
-            is_learner: member.joining,
-            ..Default::default()
+    /// Lists the members, followed by those that have not been started. As in etcd, these have no name.
+    pub(super) fn members(&self, caller: &Caller, view: &ClusterView, with_details: bool) -> Vec<pb::Member> {
+        let uses_tls = caller.client.transport != Transport::Plain;
+        let has_tls = |addr: &str| !self.router.peers().is_plain(addr);
+        let peer_urls = |node: NodeId| {
+            let url = |addr: &str| format!("{}://{addr}", if has_tls(addr) { "https" } else { "http" });
+            Vec::from_iter(peer_addr(view, node).filter(|_| with_details).map(url))
         };
-        if !with_details {
-            return public;
-        }
-        let scheme = if has_tls { "https" } else { "http" };
-        pb::Member { name: member.name.clone(), peer_ur_ls: vec![format!("{scheme}://{}", member.addr)], ..public }
+        let started = view.members.iter().map(|member| {
+            // A TLS client gets no URL for a member that it could reach only in plaintext.
+            let url = etcd_url(member, uses_tls && has_tls(&member.addr));
+            pb::Member {
+                id: self.member_id(member.id),
+                name: if with_details { member.name.clone() } else { String::new() },
+                peer_ur_ls: peer_urls(member.id),
+                client_ur_ls: url.into_iter().filter(|url| !uses_tls || url.starts_with("https://")).collect(),
+                is_learner: is_shown_as_learner(view, member),
+            }
+        });
+        let unstarted = view.unstarted().map(|(id, announced)| pb::Member {
+            id: self.member_id(*id),
+            peer_ur_ls: peer_urls(*id),
+            is_learner: announced.is_learner,
+            ..Default::default()
+        });
+        started.chain(unstarted).collect()
     }
 
     /// Does nothing, because storaged reclaims disk space in the background.

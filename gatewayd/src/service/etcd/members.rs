@@ -1,24 +1,25 @@
 //! The calls that change the members or the leader. Each is translated into the operation of `maree-db-cli cluster`
 //! that has the same effect, so the coordinator applies the same checks.
 
+use super::cluster::peer_addr;
 use super::{EtcdError, EtcdService};
-use crate::auth::{Caller, Transport};
+use crate::auth::Caller;
 use crate::diagnostics::LAGGING_MS;
 use crate::service::cluster::shares_leader;
 use crate::service::kv::remaining_ms;
 use crate::service::partitions::move_partition;
-use mareedb_api::values::JobKind;
 use mareedb_api::{ApiError, ErrorCode, etcd as pb, v1};
-use mareedb_ipc::wire::stable::members::MembersAction;
+use mareedb_ipc::wire::stable::command::SCALE_LEVEL;
+use mareedb_ipc::wire::stable::members::{Announcement, MembersAction};
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
-use mareedb_ipc::wire::{ETCD_GROUP, Revision};
+use mareedb_ipc::wire::{ETCD_GROUP, NodeId, Revision};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;
 
 /// Returns whether a member is a learner for the calls that change members. One that merely has no vote at the moment is
-/// not. MemberList and Status show only a joining member as a learner, as they did in release 0.3.0.
+/// not.
 pub(crate) fn is_learner(member: &MemberView) -> bool {
     member.joining || member.reads_only
 }
@@ -42,15 +43,19 @@ fn peer_address(urls: &[String]) -> Result<&str, EtcdError> {
     address.filter(has_port).ok_or(EtcdError::InvalidPeerUrls)
 }
 
+/// Returns the node that has an address or is expected there.
+fn node_at(view: &ClusterView, addr: &str) -> Option<NodeId> {
+    let announced = view.announced.iter().find(|(_, it)| it.addr == addr).map(|(id, _)| *id);
+    announced.or_else(|| view.members.iter().find(|member| member.addr == addr).map(|member| member.id))
+}
+
 impl EtcdService {
     fn member_with_id<'a>(&self, view: &'a ClusterView, id: u64) -> Option<&'a MemberView> {
         view.members.iter().find(|member| self.member_id(member.id) == id)
     }
 
-    fn members(&self, caller: &Caller, view: &ClusterView) -> Vec<pb::Member> {
-        let uses_tls = caller.client.transport != Transport::Plain;
-        let describe = |it: &MemberView| pb::Member { is_learner: is_learner(it), ..self.member(it, uses_tls, true) };
-        view.members.iter().map(describe).collect()
+    fn unstarted_with_id<'a>(&self, view: &'a ClusterView, id: u64) -> Option<&'a (NodeId, Announcement)> {
+        view.unstarted().find(|(node, _)| self.member_id(*node) == id)
     }
 
     /// Waits for a view that satisfies `is_ready`. `unfinished` is the message of the error if none arrives in time.
@@ -84,7 +89,7 @@ impl EtcdService {
         self.await_view(is_recent, unfinished, deadline).await
     }
 
-    /// Starts to add the node that is waiting at the peer URL. As in etcd, this does not wait for its data.
+    /// Reserves an id for the node at the peer URL, which joins as soon as it runs.
     pub(crate) async fn member_add(
         &self,
         caller: &Caller,
@@ -92,20 +97,19 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<pb::MemberAddResponse, EtcdError> {
         let addr = peer_address(&request.peer_ur_ls)?;
+        self.router.await_level(SCALE_LEVEL, deadline).await.map_err(explain)?;
         let before = self.recent_view(deadline).await?;
-        if before.members.iter().any(|member| member.addr == addr) {
+        if node_at(&before, addr).is_some() {
             return Err(EtcdError::PeerUrlExists);
         }
-        let action = MembersAction::Add { addr: addr.into(), replaces: String::new(), reads_only: request.is_learner };
+        let action = MembersAction::Expect { addr: addr.into(), is_learner: request.is_learner };
         let jobs = self.cluster.change_members(caller, action, deadline).await.map_err(explain)?.jobs;
-        // A job has the address that its node advertises, which the URL may give as a host name.
-        let additions = || jobs.iter().filter(|job| job.kind == JobKind::Add.as_str());
-        let added = additions().find(|job| job.addr == addr).or_else(|| additions().next_back()).map(|job| job.node_id);
-        let is_added = |member: &MemberView| added.map_or(before.member(member.id).is_none(), |id| member.id.0 == id);
-        let unfinished = "the node is being added, but this node does not list it yet; see maree-db-cli cluster jobs";
-        let view = self.await_view(|view| view.members.iter().any(is_added), unfinished, deadline).await?;
-        let members = self.members(caller, &view);
-        let member = view.members.iter().position(is_added).map(|at| members[at].clone());
+        let reserved = jobs.iter().find(|job| job.addr == addr).map(|job| NodeId(job.node_id));
+        let added = |view: &ClusterView| reserved.or_else(|| node_at(view, addr)).filter(|id| peer_addr(view, *id).is_some());
+        let unfinished = "the member was added, but this node does not list it yet; see maree-db-cli cluster jobs";
+        let view = self.await_view(|view| added(view).is_some(), unfinished, deadline).await?;
+        let (members, id) = (self.members(caller, &view, true), added(&view).map(|id| self.member_id(id)));
+        let member = members.iter().find(|member| Some(member.id) == id).cloned();
         Ok(pb::MemberAddResponse { header: self.header(Revision(0)), member, members })
     }
 
@@ -116,7 +120,19 @@ impl EtcdService {
         request: pb::MemberRemoveRequest,
         deadline: Instant,
     ) -> Result<pb::MemberRemoveResponse, EtcdError> {
-        let view = self.recent_view(deadline).await?;
+        let mut view = self.recent_view(deadline).await?;
+        if let Some(addr) = self.unstarted_with_id(&view, request.id).map(|(_, it)| it.addr.clone()) {
+            let cancelled = self.cluster.change_members(caller, MembersAction::Cancel { name: addr }, deadline).await;
+            let is_settled = |view: &ClusterView| view.has_metadata && self.unstarted_with_id(view, request.id).is_none();
+            let unfinished = "the member was removed, but this node does not show that yet";
+            let settled = self.await_view(is_settled, unfinished, deadline).await;
+            view = settled.map_err(|late| cancelled.err().map_or(late, explain))?;
+            // Otherwise the node has been started in the meantime.
+            if self.member_with_id(&view, request.id).is_none() {
+                let members = self.members(caller, &view, true);
+                return Ok(pb::MemberRemoveResponse { header: self.header(Revision(0)), members });
+            }
+        }
         let member = self.member_with_id(&view, request.id).ok_or(EtcdError::MemberNotFound)?;
         let (id, name) = (member.id, &member.name);
         if view.members.iter().any(|other| other.name == *name && other.id != id) {
@@ -131,12 +147,12 @@ impl EtcdService {
         };
         let unfinished = format!("{name} is still being removed, so keep it running; see maree-db-cli cluster jobs");
         let view = self.await_view(is_gone, &unfinished, deadline).await?;
-        let mut members = self.members(caller, &view);
+        let mut members = self.members(caller, &view, true);
         members.retain(|member| member.id != request.id);
         Ok(pb::MemberRemoveResponse { header: self.header(Revision(0)), members })
     }
 
-    /// Succeeds if the member already has the address. Members find a new one by themselves.
+    /// Announces a member's next address. The others use it once the member no longer responds at its current one.
     pub(crate) async fn member_update(
         &self,
         caller: &Caller,
@@ -144,19 +160,19 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<pb::MemberUpdateResponse, EtcdError> {
         let addr = peer_address(&request.peer_ur_ls)?;
+        self.router.await_level(SCALE_LEVEL, deadline).await.map_err(explain)?;
         let view = self.recent_view(deadline).await?;
-        let member = self.member_with_id(&view, request.id).ok_or(EtcdError::MemberNotFound)?;
-        caller.record_action(format_args!("check the address of {}", member.name));
-        if member.addr != addr {
-            let message = format!(
-                "nothing was changed: the cluster records a new address when the node appears there. Set \
-                 server.advertise_addr on {} and cluster.peers on the other members, and restart them \
-                 (docs/members.md#move-nodes-to-other-addresses)",
-                member.name
-            );
-            return Err(EtcdError::Other(Code::FailedPrecondition, message));
+        let node = self.member_with_id(&view, request.id).map(|member| member.id);
+        let node = node.or_else(|| self.unstarted_with_id(&view, request.id).map(|(id, _)| *id));
+        let node = node.ok_or(EtcdError::MemberNotFound)?;
+        if node_at(&view, addr).is_some_and(|other| other != node) {
+            return Err(EtcdError::PeerUrlExists);
         }
-        Ok(pb::MemberUpdateResponse { header: self.header(Revision(0)), members: self.members(caller, &view) })
+        let action = MembersAction::Relocate { node: node.0, addr: addr.into() };
+        self.cluster.change_members(caller, action, deadline).await.map_err(explain)?;
+        let unfinished = "the address was changed, but this node does not show that yet";
+        let view = self.await_view(|view| peer_addr(view, node) == Some(addr), unfinished, deadline).await?;
+        Ok(pb::MemberUpdateResponse { header: self.header(Revision(0)), members: self.members(caller, &view, true) })
     }
 
     /// Allows a permanent learner to vote.
@@ -167,6 +183,9 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<pb::MemberPromoteResponse, EtcdError> {
         let view = self.recent_view(deadline).await?;
+        if let Some((_, announced)) = self.unstarted_with_id(&view, request.id) {
+            return Err(if announced.is_learner { EtcdError::LearnerNotReady } else { EtcdError::NotLearner });
+        }
         let member = self.member_with_id(&view, request.id).ok_or(EtcdError::MemberNotFound)?;
         if !is_learner(member) {
             return Err(EtcdError::NotLearner);
@@ -179,7 +198,7 @@ impl EtcdService {
         let is_promoted = |view: &ClusterView| view.has_metadata && !view.member(member.id).is_some_and(is_learner);
         let unfinished = "the member was promoted, but this node does not show that yet";
         let view = self.await_view(is_promoted, unfinished, deadline).await?;
-        Ok(pb::MemberPromoteResponse { header: self.header(Revision(0)), members: self.members(caller, &view) })
+        Ok(pb::MemberPromoteResponse { header: self.header(Revision(0)), members: self.members(caller, &view, true) })
     }
 
     /// Makes a member the leader of the etcd group. Unlike in etcd, any member accepts this call.

@@ -68,6 +68,34 @@ pub enum MembersAction {
     },
     /// Splits or moves a partition. Since level 4.
     Partition(super::partition::PartitionAction),
+    /// Reserves an id for a node that will be started later. Since level 5.
+    Expect {
+        /// The node's peer address (`HOST:PORT`).
+        addr: String,
+        /// Whether the node does not vote until it is promoted.
+        is_learner: bool,
+    },
+    /// Adds the node at an address, if one is still expected there. Since level 5.
+    Admit {
+        /// The address of [`MembersAction::Expect`].
+        addr: String,
+    },
+    /// Announces the address at which a member or an expected node will be started. Since level 5.
+    Relocate {
+        /// The node's id.
+        node: u64,
+        /// The new peer address (`HOST:PORT`).
+        addr: String,
+    },
+}
+
+/// What an operator has said about a node through the etcd API. It is stored in the metadata. Since level 5.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Announcement {
+    /// The peer address at which the node will be started, or empty once it has been.
+    pub addr: String,
+    /// Whether the node was added as a learner, and has not been promoted.
+    pub is_learner: bool,
 }
 
 /// Describes the action without revealing secrets. The text is stored in audit events.
@@ -92,6 +120,10 @@ impl fmt::Display for MembersAction {
             }
             MembersAction::SetPolicy { description, .. } => out.write_str(description),
             MembersAction::Partition(action) => action.fmt(out),
+            MembersAction::Expect { addr, is_learner: false } => write!(out, "expect a node at {addr}"),
+            MembersAction::Expect { addr, is_learner: true } => write!(out, "expect a learner at {addr}"),
+            MembersAction::Admit { addr } => write!(out, "add the expected node at {addr}"),
+            MembersAction::Relocate { node, addr } => write!(out, "expect member {node} at {addr}"),
         }
     }
 }

@@ -6,19 +6,15 @@ use crate::etcd::{await_etcd, bytes};
 use crate::security::{add_user, run_as_root};
 use crate::support::{TIMEOUT, await_json, poll_until, run_ok};
 use http::Method;
-use mareedb_testbed::cluster::Node;
+use mareedb_testbed::cluster::{Node, Placement};
 use mareedb_testbed::http::{Client, json_u64};
 use mareedb_testbed::tls::{self, Protection};
 use serde_json::{Value, json};
 
-/// Makes a call over JSON with all permissions. `timeout` has the form of `grpc-timeout`.
-async fn call_within(node: &Node, route: &str, request: Value, timeout: &str) -> Value {
-    let (path, body, headers) = (format!("/v3/{route}"), bytes(&request.to_string()), [("grpc-timeout", timeout)]);
-    Client::new(node.etcd()).request(Method::POST, &path, &headers, body, TIMEOUT).await.unwrap().json()
-}
-
+/// Makes a call over JSON with all permissions.
 async fn call(node: &Node, route: &str, request: Value) -> Value {
-    call_within(node, route, request, "50S").await
+    let (path, body, headers) = (format!("/v3/{route}"), bytes(&request.to_string()), [("grpc-timeout", "50S")]);
+    Client::new(node.etcd()).request(Method::POST, &path, &headers, body, TIMEOUT).await.unwrap().json()
 }
 
 /// Returns a node's member id, after checking that the header, its own entry in the member list and Status agree.
@@ -77,26 +73,41 @@ async fn invalid_changes_are_explained(nodes: &[Node]) {
     client.fails("member remove ff", "etcdserver: member not found");
     client.fails(&format!("member promote {id:x}"), "etcdserver: can only promote a learner member");
     client.ok(&format!("member update {id:x} --peer-urls={member}"));
-    client.fails(&format!("member update {id:x} --peer-urls={spare}"), "server.advertise_addr");
-    for (url, reason) in [("node4", "given member URLs are invalid"), (spare.as_str(), "Start the node")] {
-        let response = call_within(&nodes[0], "cluster/member/add", json!({"peerURLs": [url]}), "3S").await;
-        assert!(response["error"].as_str().is_some_and(|error| error.contains(reason)), "{response}");
-    }
+    let taken = format!("member update {id:x} --peer-urls=http://{}", nodes[0].peer_addr());
+    client.fails(&taken, "etcdserver: Peer URLs already exists");
+    let response = call(&nodes[0], "cluster/member/add", json!({"peerURLs": ["node4"]})).await;
+    assert!(response["error"].as_str().is_some_and(|error| error.contains("member URLs are invalid")), "{response}");
+
+    // A member that is never started affects no quorum, and can be removed.
+    let unstarted = add(&client, &format!("--peer-urls={spare}"));
+    assert!(client.ok("member list").contains(&format!("{unstarted:x}, unstarted, , ")));
+    client.ok("put k v");
+    client.ok(&format!("member remove {unstarted:x}"));
+    assert_eq!(client.ok("member list").lines().count(), 3);
 }
 
-async fn a_learner_joins_and_is_promoted(first: &Node, new: &Node) {
-    let client = etcdctl(first).unwrap();
-    let added = client.ok(&format!("member add node4 --learner --peer-urls=http://{} -w json", new.peer_addr()));
-    let added: Value = serde_json::from_str(&added).unwrap();
-    assert_eq!((&added["member"]["name"], &added["member"]["isLearner"]), (&json!("node4"), &json!(true)));
-    let id = json_u64(&added["member"]["ID"]).unwrap();
-    // Clients drop learners from their endpoints, and release 0.3.0 lets them use a member that never votes.
+/// Adds a member, and returns its id.
+fn add(client: &Etcdctl, options: &str) -> u64 {
+    let added: Value = serde_json::from_str(&client.ok(&format!("member add node4 {options} -w json"))).unwrap();
+    json_u64(&added["member"]["ID"]).unwrap()
+}
+
+async fn a_learner_is_added_started_and_promoted(nodes: &mut [Node]) {
+    let client = etcdctl(&nodes[0]).unwrap();
+    let id = add(&client, &format!("--learner --peer-urls=http://{}", nodes[3].peer_addr()));
+    client.fails(&format!("member promote {id:x}"), "which is in sync with leader");
+    // The cluster remembers the member, whichever node leads.
+    move_leader(&nodes[0], &nodes[2]).await;
+    nodes[3].start().unwrap();
+    let (first, new) = (&nodes[0], &nodes[3]);
+    await_json(first, "/v1/cluster", |status| status["members"][3]["name"] == "node4").await;
+    await_json(first, "/v1/cluster/jobs", |jobs| jobs["jobs"].as_array().is_none_or(Vec::is_empty)).await;
+    // Scripts search the list for the learners that they have to promote.
     poll_until(async || {
         let (list, status) = (call(first, "cluster/member/list", json!({})).await, status_of(new).await);
-        let is_usable = |member: &Value| member["name"] == "node4" && member["isLearner"].is_null();
-        let is_listed = list["members"].as_array().is_some_and(|members| members.iter().any(is_usable));
-        let has_joined = status["header"].is_object() && status["isLearner"].is_null();
-        if is_listed && has_joined { Ok(()) } else { Err(format!("{list} {status}")) }
+        let is_learner = list["members"][3]["isLearner"] == true && status["isLearner"] == true;
+        let has_id = [&list["members"][3]["ID"], &status["header"]["member_id"]].map(json_u64) == [Some(id); 2];
+        if is_learner && has_id { Ok(()) } else { Err(format!("{list} {status}")) }
     })
     .await;
     let promoted = poll_until(async || {
@@ -125,8 +136,7 @@ async fn change_members(protection: Protection) {
     }
     the_leader_moves(nodes).await;
     invalid_changes_are_explained(nodes).await;
-    nodes[3].start().unwrap();
-    a_learner_joins_and_is_promoted(&nodes[0], &nodes[3]).await;
+    a_learner_is_added_started_and_promoted(nodes).await;
 
     // A member responds to its own removal.
     etcdctl(&nodes[1]).unwrap().ok(&format!("member remove {second:x}"));
@@ -151,4 +161,24 @@ async fn a_maintenance_script_changes_the_leader_and_the_members_with_tls_and_us
 #[ignore = "runs in ./test --long"]
 async fn a_maintenance_script_changes_the_leader_and_the_members_of_an_open_cluster() {
     change_members(Protection::Open).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_is_found_at_the_address_that_was_announced_for_it() {
+    let mut testbed = with_spares(4);
+    let Some(client) = Etcdctl::new(&testbed.cluster.nodes[0]) else { return };
+    testbed.cluster.enable_etcd().unwrap();
+    form_cluster(&mut testbed).await;
+    await_etcd(&testbed).await;
+    let nodes = &mut testbed.cluster.nodes;
+    // No node has this address in its `cluster.peers`.
+    let (id, host, addr) = (id_of(&nodes[2]).await, nodes[3].host, nodes[3].peer_addr());
+    client.ok(&format!("member update {id:x} --peer-urls=http://{addr}"));
+    assert!(client.ok("member list").contains(&format!("node3, http://{addr}, ")));
+    nodes[2].kill9().unwrap();
+    nodes[2].move_to(&Placement::on(host)).unwrap();
+    nodes[2].start().unwrap();
+    await_json(&nodes[0], "/v1/cluster", |status| status["verdict"] == "healthy" && status.to_string().contains(&addr))
+        .await;
+    etcdctl(&nodes[2]).unwrap().ok("put k v");
 }

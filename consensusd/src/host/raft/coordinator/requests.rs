@@ -11,7 +11,7 @@ use crate::host::io::Io;
 use crate::host::tamperlock::TamperLock;
 use crate::members::plan::{next_level, nodes_without_saved_level};
 use crate::members::requests::{self, Add};
-use crate::members::{InitialCluster, Metadata, NodeState, Observation, Observations, voters};
+use crate::members::{InitialCluster, Metadata, NodeState, Observation, Observations, announcements, voters};
 use crate::partitions::leaders::Leaders;
 use crate::partitions::requests::Decision;
 use mareedb_ipc::Gauge;
@@ -135,18 +135,29 @@ impl RequestHandler<'_> {
                     Err(error) => Err(error),
                 }
             }
-            MembersAction::Add { addr, replaces, reads_only } => {
+            MembersAction::Expect { addr, is_learner } => announcements::expect(metadata, addr, *is_learner),
+            MembersAction::Relocate { node, addr } => announcements::relocate(metadata, NodeId(*node), addr),
+            MembersAction::Admit { addr } if metadata.unstarted_at(addr).is_none() => Ok(None),
+            MembersAction::Add { addr, .. } | MembersAction::Admit { addr } => {
                 let new_node = match pending.new_node(self.io, self.cluster, addr, metadata) {
                     Ok(new_node) => new_node,
                     Err(_) if now < pending.deadline => return Evaluation::Wait,
                     Err(error) => return Evaluation::Reply(Err(error)),
                 };
-                let add = Add { addr, replaces, reads_only: *reads_only };
+                let add = if let MembersAction::Add { replaces, reads_only, .. } = action {
+                    Add { addr, replaces, reads_only: *reads_only }
+                } else {
+                    if let Err(error) = announcements::check_new(metadata, addr, &new_node) {
+                        return Evaluation::Reply(Err(error));
+                    }
+                    let reads_only = metadata.unstarted_at(addr).is_some_and(|(_, it)| it.is_learner);
+                    Add { addr, replaces: "", reads_only }
+                };
                 let Some(formed) = self.cluster.formed() else {
                     return Evaluation::Wait;
                 };
                 // With spread placement, the node receives only the partitions that it has space for.
-                let needs_all = metadata.placement.spread.is_none() || *reads_only;
+                let needs_all = metadata.placement.spread.is_none() || add.reads_only;
                 let data_bytes = self.io.storage_status_page.get(Gauge::DataBytes) * u64::from(needs_all);
                 add.apply(metadata, &new_node, formed.cluster, data_bytes)
             }
@@ -218,7 +229,7 @@ impl RequestHandler<'_> {
         let in_progress = metadata
             .current_nodes()
             .filter(|(id, record)| record.state != NodeState::Member || self.is_settling(**id, metadata, observed));
-        let mut jobs: Vec<Job> = in_progress
+        let started = in_progress
             .map(|(id, record)| Job {
                 kind: match record.state {
                     NodeState::Leaving => JobKind::Remove,
@@ -242,8 +253,8 @@ impl RequestHandler<'_> {
                 },
                 done_bytes: progress(*id).0.min(progress(*id).1),
                 total_bytes: progress(*id).1,
-            })
-            .collect();
+            });
+        let mut jobs: Vec<Job> = announcements::jobs(metadata).chain(started).collect();
         if metadata.cluster.level < metadata.cluster.next_level {
             jobs.push(Job {
                 kind: JobKind::Finalize,

@@ -18,8 +18,8 @@ const DOCUMENTS: [&str; 7] = [
 ];
 /// Documents that clients send. They reject unknown fields, because a misspelt field could silently fail to revoke a
 /// permission.
-const REQUESTS: [&str; 8] =
-    ["AuthChange", "UserChange", "RoleChange", "TokenChange", "Rights", "Policy", "User", "Role"];
+const REQUESTS: [&str; 9] =
+    ["AuthChange", "UserChange", "RoleChange", "TokenChange", "Rights", "Policy", "User", "Role", "EtcdAccounts"];
 /// The starts of the names of the etcd API's methods that release 0.3.0 did not have.
 const ADDED_ETCD_METHODS: &[&str] =
     &["RangeStream", "AuthEnable", "AuthDisable", "User", "Role", "Member", "MoveLeader", "Snapshot", "Hash"];
@@ -90,6 +90,7 @@ fn compile_native() -> Result<(), Box<dyn Error>> {
     for field in [".mareedb.v1.Rights.etcd_read", ".mareedb.v1.Rights.etcd_write"] {
         builder = builder.field_attribute(field, r#"#[serde(skip_serializing_if = "Vec::is_empty")]"#);
     }
+    builder = builder.field_attribute(".mareedb.v1.Policy.etcd", r#"#[serde(skip_serializing_if = "Option::is_none")]"#);
     // Over REST, the timeout is a query parameter.
     builder = builder.field_attribute(".mareedb.v1.AuthChange.timeout_ms", "#[schemars(skip)]");
     // prost omits these traits if a message has a list of messages. The status types of release 0.1.0 have them.

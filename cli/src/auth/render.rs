@@ -62,6 +62,9 @@ pub(super) fn status(status: &v1::AuthStatus) -> String {
     let mode = policy.mode.parse().unwrap_or(AuthMode::Closed);
     let anonymous = match mode {
         AuthMode::Closed => permissions(policy.anonymous.as_ref()),
+        AuthMode::Off | AuthMode::On if policy.etcd.as_ref().is_some_and(|accounts| accounts.enabled) => {
+            "all native keys, and all privileges except admin and backup".into()
+        }
         AuthMode::Off | AuthMode::On => "all keys, and all privileges except admin".into(),
     };
     let mut out = format!(
@@ -70,6 +73,10 @@ pub(super) fn status(status: &v1::AuthStatus) -> String {
         policy.users.len(),
         policy.roles.len()
     );
+    if let Some(v1::EtcdAccounts { enabled, users, roles }) = &policy.etcd {
+        let state = if *enabled { "required on the etcd port" } else { "disabled" };
+        out += &format!("etcd accounts: {state}; users: {}, roles: {}\n", users.len(), roles.len());
+    }
     for fingerprint in &policy.refused_certificates {
         out += &format!("Revoked certificate: {fingerprint}\n");
     }

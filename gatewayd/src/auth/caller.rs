@@ -177,12 +177,19 @@ pub struct Caller {
     pub(crate) client: Arc<Client>,
     pub(crate) credential: Option<Arc<Credential>>,
     pub(crate) audit_context: Option<Arc<AuditContext>>,
+    /// Whether the request belongs to the etcd API, which may have its own accounts.
+    pub(crate) is_on_etcd_port: bool,
 }
 
 impl Caller {
     /// Creates the caller of a request on the given connection.
     pub fn new(client: Arc<Client>, credential: Option<Arc<Credential>>) -> Caller {
-        Caller { client, credential, audit_context: None }
+        Caller { client, credential, audit_context: None, is_on_etcd_port: false }
+    }
+
+    /// Marks the request as one of the etcd API.
+    pub(crate) fn on_etcd_port(self) -> Caller {
+        Caller { is_on_etcd_port: true, ..self }
     }
 
     /// Returns the caller for requests that this node issues itself.

@@ -1,6 +1,6 @@
 //! Applies a change to the auth policy, as a pure function.
 
-use super::Policy;
+use super::{Policy, etcd_accounts};
 use super::password::salt_of;
 use crate::text::sanitize;
 use mareedb_api::values::{AuthMode, Power};
@@ -153,9 +153,13 @@ fn describe_import(before: &v1::Policy, after: &v1::Policy) -> String {
     let roles = roles.map(|role| (format!("the role {}", role.name), &role.rights));
     let anonymous = (after.anonymous != before.anonymous).then(|| ("anonymous".to_owned(), &after.anonymous));
     let changed = users.chain(roles).chain(anonymous);
-    let details: Vec<String> = changed
+    let mut details: Vec<String> = changed
         .map(|(name, permissions)| format!("; {name} has {}", format_permissions(permissions.as_ref())))
         .collect();
+    if after.etcd != before.etcd {
+        let accounts = describe_import(&etcd_accounts::extract(before), &etcd_accounts::extract(after));
+        details.push(format!("; in the etcd accounts, {accounts}"));
+    }
     let full = summary.clone() + &details.concat();
     // Shorten the record instead of failing, because an import cannot be split and restores depend on it.
     if full.len() > RECORD_BYTES_MAX {
@@ -209,6 +213,9 @@ fn apply_fields(policy: &mut v1::Policy, change: &v1::AuthChange, secrets: &Secr
     }
     if let Some(is_on) = change.turn_on {
         (policy.mode, policy.anonymous) = (if is_on { AuthMode::On } else { AuthMode::Off }.into(), None);
+        if let Some(accounts) = policy.etcd.as_mut().filter(|_| !is_on) {
+            accounts.enabled = false;
+        }
         descriptions.push(format!("turn users {}", policy.mode));
     }
     if let Some(permissions) = &change.close {
@@ -280,6 +287,9 @@ fn check(policy: &v1::Policy) -> Result<(), ApiError> {
         ),
     )?;
     require(policy.mode.parse::<AuthMode>().is_ok(), "invalid auth mode: expected off, on or closed")?;
+    if policy.etcd.is_some() {
+        check(&etcd_accounts::extract(policy))?;
+    }
     check_names("user", policy.users.iter().map(|user| &user.name))?;
     check_names("role", policy.roles.iter().map(|role| &role.name))?;
     let role_permissions = policy.roles.iter().filter_map(|role| role.rights.as_ref());

@@ -9,6 +9,7 @@ pub(crate) mod audit;
 pub(crate) mod caller;
 mod change;
 mod checked_leases;
+pub(crate) mod etcd_accounts;
 #[cfg(test)]
 mod etcd_tests;
 pub(crate) mod login;
@@ -122,7 +123,7 @@ impl Access {
 
     /// Replaces the policy, and notifies the subscribers.
     pub(crate) fn set_policy(&self, policy: Policy) {
-        self.passwords.retain(|user| policy.user(user).is_some());
+        self.passwords.retain(|user| policy.knows(user));
         // The previous policy may be large, so it is dropped outside the lock that every request needs.
         let mut policy = Some(Arc::new(policy));
         self.state.send_modify(|state| {
@@ -145,7 +146,7 @@ impl Access {
         credential: &Credential,
         policy: &'p Policy,
     ) -> Result<&'p Arc<Grant>, ApiError> {
-        if !caller.client.is_confidential() {
+        if !policy.accepts_credentials_from(&caller.client) {
             let reason = "credentials without TLS are accepted only from the node's own machine; these credentials may \
                  have been intercepted";
             return Err(unauthenticated(reason).with_remedy("Connect with TLS, and rotate the credentials."));

@@ -378,6 +378,24 @@ impl Grant {
         Grant { privileges: privileges.to_vec(), ..Grant::new("", &[&permissions]) }
     }
 
+    /// Creates a grant for no keys.
+    pub(super) fn of_privileges(privileges: &[Power]) -> Grant {
+        Grant { privileges: privileges.to_vec(), ..Grant::default() }
+    }
+
+    /// Removes every way to the etcd keys, which backups and proofs also cover.
+    pub(super) fn without_etcd_keys(mut self) -> Grant {
+        self.privileges.retain(|privilege| *privilege != Power::Backup);
+        Grant { etcd: KeyAccess::default(), has_implied_proofs: true, ..self }
+    }
+
+    /// Removes the privileges over the cluster that `outsider` lacks. On the etcd port, the others concern only the
+    /// etcd keys and accounts (ACCESS-11).
+    pub(super) fn confined_to(mut self, outsider: &Grant) -> Grant {
+        self.privileges.retain(|it| !matches!(it, Power::Monitor | Power::Operator) || outsider.privileges.contains(it));
+        self
+    }
+
     pub(crate) fn everything() -> Arc<Grant> {
         static EVERYTHING: LazyLock<Arc<Grant>> = LazyLock::new(|| Arc::new(Grant::of_all_keys(Power::ALL)));
         EVERYTHING.clone()
@@ -385,7 +403,7 @@ impl Grant {
 
     /// Returns the admin socket's grant: all privileges, regardless of the policy, and no access to keys (SEC-14).
     pub(crate) fn socket() -> Arc<Grant> {
-        Arc::new(Grant { privileges: Power::ALL.to_vec(), ..Grant::default() })
+        Arc::new(Grant::of_privileges(Power::ALL))
     }
 
     fn access(&self, space: Space) -> &KeyAccess {

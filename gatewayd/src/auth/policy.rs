@@ -1,10 +1,11 @@
 //! The auth policy, decoded and indexed for lookups.
 
 use super::password::random;
-use super::{Grant, Keys};
+use super::{Caller, Client, Grant, Keys, etcd_accounts};
 use bytes::Bytes;
 use mareedb_api::v1;
 use mareedb_api::values::{AuthMode, Power};
+use mareedb_planted::planted;
 use prost::Message;
 use ring::hmac;
 use std::collections::HashMap;
@@ -36,9 +37,13 @@ pub struct Policy {
     users: HashMap<String, (usize, Arc<Grant>)>,
     /// The index of each token's user and its index among that user's tokens, by token id.
     tokens: HashMap<String, (usize, usize)>,
+    /// The policy of the etcd port, while that uses its [own accounts](etcd_accounts).
+    etcd: Option<Box<Policy>>,
+    /// Whether this is that policy.
+    pub(crate) is_etcd_accounts: bool,
 }
 
-/// Whether a policy protects anything.
+/// Whether a policy protects the native API in any way.
 pub(crate) fn is_used(policy: &v1::Policy) -> bool {
     mode_of(policy) != AuthMode::Off || !policy.users.is_empty() || !policy.refused_certificates.is_empty()
 }
@@ -86,18 +91,51 @@ impl Policy {
             _ => {
                 let mut all = Grant::of_all_keys(&[Power::Monitor, Power::Operator, Power::Proofs, Power::Backup]);
                 all.is_counted = mode == AuthMode::On;
-                all
+                if etcd_accounts::are_enabled(&document) { all.without_etcd_keys() } else { all }
             }
         };
+        let etcd = etcd_accounts::are_in_effect(&document).then(|| {
+            let own_anonymous = match etcd_accounts::are_enabled(&document) {
+                // As in etcd, the metrics stay public.
+                true => Grant::of_privileges(&[Power::Monitor]).confined_to(&anonymous),
+                false => Grant::of_all_keys(Power::ALL),
+            };
+            let accounts = etcd_accounts::extract(&document);
+            Box::new(Policy::index(encoded.clone(), accounts, own_anonymous, Some(&anonymous)))
+        });
+        Policy { etcd, ..Policy::index(encoded, document, anonymous, None) }
+    }
+
+    /// Indexes a document. For the etcd accounts, `outsider` is the grant of the cluster's anonymous clients.
+    fn index(encoded: Bytes, document: v1::Policy, anonymous: Grant, outsider: Option<&Grant>) -> Policy {
         let (mut users, mut tokens) = (HashMap::new(), HashMap::new());
         for (index, user) in document.users.iter().enumerate() {
-            users.insert(user.name.clone(), (index, Arc::new(grant(&document, &user.name, user.rights.as_ref()))));
+            let granted = grant(&document, &user.name, user.rights.as_ref());
+            let granted = if let Some(outsider) = outsider { granted.confined_to(outsider) } else { granted };
+            users.insert(user.name.clone(), (index, Arc::new(granted)));
             tokens.extend(
                 user.tokens.iter().enumerate().map(|(token_index, token)| (token.id.clone(), (index, token_index))),
             );
         }
         let login_key = stored_login_key(&encoded).map(|key| hmac::Key::new(hmac::HMAC_SHA256, &key));
-        Policy { encoded, document, mode, anonymous: Arc::new(anonymous), login_key, users, tokens }
+        let (mode, anonymous, is_etcd_accounts) = (mode_of(&document), Arc::new(anonymous), outsider.is_some());
+        Policy { encoded, document, mode, anonymous, login_key, users, tokens, etcd: None, is_etcd_accounts }
+    }
+
+    /// Returns the policy against which a caller is checked (ACCESS-11).
+    pub(crate) fn for_caller(&self, caller: &Caller) -> &Policy {
+        planted!(EtcdAccountsShared => return self.etcd.as_deref().unwrap_or(self));
+        self.etcd.as_deref().filter(|_| caller.is_on_etcd_port).unwrap_or(self)
+    }
+
+    /// Whether a connection may carry credentials. As in etcd, the etcd accounts do not need TLS.
+    pub(crate) fn accepts_credentials_from(&self, client: &Client) -> bool {
+        self.is_etcd_accounts || client.is_confidential()
+    }
+
+    /// Whether a user of this name exists on any port.
+    pub(super) fn knows(&self, name: &str) -> bool {
+        self.users.contains_key(name) || self.etcd.as_ref().is_some_and(|etcd| etcd.knows(name))
     }
 
     /// Returns the stored encoding of the policy that replaces this one. It keeps the login key or generates the first.

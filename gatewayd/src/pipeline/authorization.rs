@@ -32,7 +32,7 @@ impl RequestAuth {
             Protocol::Rest | Protocol::Grpc => Credential::from_headers(request.headers()),
             Protocol::Etcd => Credential::from_etcd_headers(request.headers()),
         };
-        let mut caller = Caller::new(client, credential);
+        let mut caller = Caller { is_on_etcd_port: protocol == Protocol::Etcd, ..Caller::new(client, credential) };
         let mut call = String::new();
         if matches!(rule, Rule::Needs(_, Requirement::Privilege(power), _) if !matches!(power, Power::Monitor | Power::Proofs))
         {
@@ -49,7 +49,7 @@ impl RequestAuth {
 
     /// Returns the state of an etcd request whose headers the fast path has parsed. It is never an operator action.
     pub(crate) fn for_etcd(caller: Caller, rule: Rule) -> RequestAuth {
-        RequestAuth { caller, rule, protocol: Protocol::Etcd, call: String::new() }
+        RequestAuth { caller: caller.on_etcd_port(), rule, protocol: Protocol::Etcd, call: String::new() }
     }
 
     /// Authorizes the request. Returns its pending audit log entry, if it needs one.

@@ -273,6 +273,9 @@ impl Router {
                 .or(common_name)
                 .map(|name| (name, certificate.expires_unix_s));
         }
+        let policy = policy.for_caller(caller);
+        // As in etcd, a certificate need not name a user before the etcd accounts are enabled.
+        let by_credentials = by_credentials && (!policy.is_etcd_accounts || caller.has_token());
         if policy.mode == AuthMode::Off && !by_credentials {
             return Ok(policy.anonymous.clone());
         }
@@ -437,7 +440,7 @@ impl Router {
         self.access.rejections[usize::from(error.code == ErrorCode::PermissionDenied)].fetch_add(1, Ordering::Relaxed);
         // Do not log an unknown user name, because it may be a password typed into the wrong field.
         let policy = self.access.policy(ReadConsistency::Local);
-        let claimed = caller.claimed_user().filter(|name| policy.is_some_and(|policy| policy.user(name).is_some()));
+        let claimed = caller.claimed_user().filter(|name| policy.is_some_and(|policy| policy.for_caller(caller).user(name).is_some()));
         self.audit.request_rejected(caller, claimed.unwrap_or(user), call, &error);
         error
     }

@@ -104,12 +104,13 @@ impl Router {
                 }
                 // Until the metadata records are read, the view lists only the initial members.
                 let (is_read, has_others) = (view.access.is_some(), view.members.len() > 1);
-                let has_users = self.access.policy(ReadConsistency::Local).is_some_and(|policy| policy.is_used());
+                let policy = self.access.policy(ReadConsistency::Local);
+                let has_users = policy.is_some_and(|policy| policy.is_used() || policy.document.etcd.is_some());
                 let mode = self.config.tls.mode;
                 let may_have_users = has_users || mode == TlsMode::Required;
                 self.access.set_may_change_elsewhere(may_have_users && !view.is_alone() && !self.is_bft());
                 // Without TLS, only a single-node cluster can have users (ACCESS-3). In BFT mode each node has its own
-                // users.
+                // users. The etcd accounts are enabled only once every member has seen them.
                 let has_none =
                     mode == TlsMode::Off && !has_users && ((is_read && has_others) || view.forming.is_some());
                 if (if self.is_bft() { is_read } else { has_none })

@@ -3,7 +3,7 @@
 use crate::auth::caller::{TOKEN_PREFIX, token_hash};
 use crate::auth::password::{PASSWORD_BYTES, random};
 use crate::auth::policy::{has_colon_in_name, has_etcd_permissions, is_used, mode_of};
-use crate::auth::{Caller, Policy, ReadConsistency, Requirement, Secrets, Transport, apply};
+use crate::auth::{Caller, Policy, ReadConsistency, Requirement, Secrets, Transport, apply, etcd_accounts};
 use crate::router::Router;
 use crate::service::cluster::{ClusterAdmin, precondition};
 use crate::service::kv::remaining_ms;
@@ -20,6 +20,7 @@ use mareedb_ipc::wire::stable::members::{AUDIT_RECORD_PREFIX, AuditRecord, Membe
 use mareedb_ipc::world::wall_ms;
 use mareedb_trust::hash::sha256;
 use prost::Message;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -34,6 +35,30 @@ type Member = (String, Option<v1::Security>, Vec<v1::AnonymousCaller>);
 
 /// Computes the next policy from the current one, and describes the difference for the audit log.
 type PolicyEdit<'a, E> = &'a (dyn Fn(&v1::Policy) -> Result<(v1::Policy, String), E> + Sync);
+
+/// Whether a policy restricts any client, so that a backup must include it.
+fn protects_keys(policy: &v1::Policy) -> bool {
+    is_used(policy) || etcd_accounts::are_enabled(policy)
+}
+
+/// Returns the cluster's users and those of the etcd accounts.
+fn all_users(policy: &mut v1::Policy) -> impl Iterator<Item = &mut v1::User> {
+    policy.users.iter_mut().chain(policy.etcd.iter_mut().flat_map(|accounts| &mut accounts.users))
+}
+
+/// Applies an edit to the part of the policy against which its caller is checked (ACCESS-11).
+fn edited<E: From<ApiError>>(before: &Policy, caller: &Caller, edit: PolicyEdit<'_, E>) -> Result<(v1::Policy, String), E> {
+    let own = before.for_caller(caller);
+    let (next, description) = edit(&own.document)?;
+    if own.is_etcd_accounts {
+        return Ok((etcd_accounts::replace(&before.document, next)?, format!("in the etcd accounts, {description}")));
+    }
+    // ACCESS-10: the edit was meant for the etcd accounts.
+    if caller.is_on_etcd_port && next.mode != own.document.mode {
+        return Err(precondition("the cluster's users were changed concurrently", "Try again.").into());
+    }
+    Ok((next, description))
+}
 
 /// Manages users, roles and tokens.
 pub(crate) struct AuthService {
@@ -96,26 +121,27 @@ impl AuthService {
     }
 
     /// Returns the password hash that a change would replace, or an empty string if there is none.
-    async fn replaced_hash(&self, change: &v1::AuthChange, deadline: Instant) -> Result<String, ApiError> {
+    async fn replaced_hash(&self, caller: &Caller, change: &v1::AuthChange, deadline: Instant) -> Result<String, ApiError> {
         let Some(v1::UserChange { name, password: Some(_), .. }) = &change.change_user else {
             return Ok(String::new());
         };
-        let users = Policy::decode(self.router.newest_policy(deadline).await?).document.users;
-        Ok(users.into_iter().find(|user| user.name == *name).map(|user| user.password_hash).unwrap_or_default())
+        let policy = Policy::decode(self.router.newest_policy(deadline).await?);
+        Ok(policy.for_caller(caller).user(name).map(|(user, _)| user.password_hash.clone()).unwrap_or_default())
     }
 
     /// Generates and hashes the secrets of a change. Also returns the new token, which is empty if the change adds
     /// none.
-    async fn secrets(&self, change: &mut v1::AuthChange, stored_hash: &str) -> Result<(Secrets, String), ApiError> {
+    async fn secrets(&self, change: &mut v1::AuthChange, stored_hash: &str, password_bytes: RangeInclusive<usize>) -> Result<(Secrets, String), ApiError> {
         let mut secrets = Secrets::default();
         let user = change.add_user.as_mut().or(change.change_user.as_mut());
         secrets.password_hash = match user.and_then(|user| user.password.take()) {
-            Some(password) if PASSWORD_BYTES.contains(&password.len()) => {
+            Some(password) if password_bytes.contains(&password.len()) => {
                 secrets.matching_hash = self.router.access.passwords.matching(&password, stored_hash).await;
                 Some(self.router.access.passwords.hash(password).await?)
             }
             Some(password) if !password.is_empty() => {
-                return Err(ApiError::bad_request("a password must be 8 to 1024 bytes long"));
+                let (min, max) = password_bytes.into_inner();
+                return Err(ApiError::bad_request(format!("a password must be {min} to {max} bytes long")));
             }
             none => none,
         };
@@ -164,7 +190,7 @@ impl AuthService {
                     self.router.grant_of(caller, &before, true).await,
                 )?;
             }
-            let (mut next, description) = edit(&before.document)?;
+            let (mut next, description) = edited(&before, caller, edit)?;
             if next == before.document {
                 return Ok(next.number);
             }
@@ -172,12 +198,18 @@ impl AuthService {
                 // MEM-6: a node of release 0.2.0 would drop these permissions with its next change to the policy.
                 self.router.await_level(ETCD_LEVEL, deadline).await?;
             }
-            if has_colon_in_name(&next) && !self.router.is_bft() {
-                // MEM-6: a node of release 0.3.0 would find the policy invalid, and reject every change to it.
+            // A BFT node accepts users before it joins a cluster, and no older release has used its data then.
+            let is_new = self.router.is_bft() && self.router.view().is_some_and(|view| view.me.cluster.is_none());
+            if (has_colon_in_name(&next) || next.etcd.is_some()) && !is_new {
+                // MEM-6: a node of release 0.3.0 would reject every change to such names, and ignore the etcd accounts.
                 self.router.await_level(SCALE_LEVEL, deadline).await?;
             }
-            if !before.is_used() {
+            // As in etcd, the etcd accounts do not need TLS.
+            if !before.is_used() && (is_used(&next) || next.etcd == before.document.etcd) {
                 self.require_tls(deadline).await?;
+            }
+            if etcd_accounts::are_enabled(&next) && !etcd_accounts::are_enabled(&before.document) {
+                self.require_all_members(before.document.number, deadline).await?;
             }
             if next.refused_certificates != before.document.refused_certificates && !self.router.is_bft() {
                 self.check_denied_certificates(&next).await?;
@@ -206,6 +238,21 @@ impl AuthService {
         }
     }
 
+    /// Checks that all members have the policy with this number. ACCESS-2: without TLS, a member asks the leader for the
+    /// policy only once it has seen an account.
+    async fn require_all_members(&self, number: u64, deadline: Instant) -> Result<(), ApiError> {
+        if self.router.is_bft() || self.router.config.tls.mode == TlsMode::Required {
+            return Ok(());
+        }
+        match self.await_members(number, deadline).await.join(", ") {
+            behind if behind.is_empty() => Ok(()),
+            behind => Err(precondition(
+                format!("authentication was not enabled, because {behind} may not know the users yet"),
+                "Start or remove the members that are down.",
+            )),
+        }
+    }
+
     /// Waits until the online members have the policy with this number. Returns the names of all members that do not
     /// have it.
     async fn await_members(&self, number: u64, deadline: Instant) -> Vec<String> {
@@ -226,14 +273,19 @@ impl AuthService {
     /// Like [`AuthService::secrets`], for the current policy and within a deadline.
     pub(super) async fn prepare_secrets(
         &self,
+        caller: &Caller,
         change: &mut v1::AuthChange,
         deadline: Instant,
     ) -> Result<(Secrets, String), ApiError> {
         let timed_out = |_| {
             ApiError::new(ErrorCode::Overloaded, "too many passwords are waiting to be hashed; nothing was changed")
         };
-        let stored_hash = self.replaced_hash(change, deadline).await?;
-        timeout_at(deadline, self.secrets(change, &stored_hash)).await.map_err(timed_out)?
+        let stored_hash = self.replaced_hash(caller, change, deadline).await?;
+        let policy = self.router.access.policy(ReadConsistency::Local);
+        // etcd has no minimum.
+        let allows_short = policy.is_some_and(|policy| policy.for_caller(caller).is_etcd_accounts);
+        let password_bytes = if allows_short { 1..=*PASSWORD_BYTES.end() } else { PASSWORD_BYTES };
+        timeout_at(deadline, self.secrets(change, &stored_hash, password_bytes)).await.map_err(timed_out)?
     }
 
     /// Edits the policy, and waits until the members have it. The edit is repeated if the policy changes concurrently,
@@ -256,7 +308,7 @@ impl AuthService {
         mut change: v1::AuthChange,
     ) -> Result<v1::AuthChanged, ApiError> {
         let deadline = self.router.deadline(change.timeout_ms)?;
-        let (secrets, token) = self.prepare_secrets(&mut change, deadline).await?;
+        let (secrets, token) = self.prepare_secrets(caller, &mut change, deadline).await?;
         let edit = |policy: &v1::Policy| apply(policy, &change, &secrets);
         Ok(v1::AuthChanged { token, ..self.edit_policy::<ApiError>(caller, &edit, deadline).await? })
     }
@@ -270,7 +322,7 @@ impl AuthService {
         caller.record_action(if request.secrets { "export the users" } else { "list the users" });
         let mut policy =
             Policy::decode(self.router.newest_policy(self.router.deadline(request.timeout_ms)?).await?).document;
-        for user in policy.users.iter_mut().filter(|_| !request.secrets) {
+        for user in all_users(&mut policy).filter(|_| !request.secrets) {
             let hashes = user.tokens.iter_mut().map(|token| &mut token.hash).chain([&mut user.password_hash]);
             hashes.filter(|hash| !hash.is_empty()).for_each(|hash| *hash = HIDDEN.into());
         }
@@ -342,7 +394,7 @@ impl AuthService {
     /// those could be cracked offline.
     pub(crate) async fn policy_to_back_up(&self, caller: &Caller, deadline: Instant) -> Result<Bytes, ApiError> {
         let policy = self.router.policy_for(Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
-        if !policy.is_used() {
+        if !protects_keys(&policy.document) {
             return Ok(Bytes::new());
         }
         let mut document = policy.document.clone();
@@ -350,7 +402,7 @@ impl AuthService {
             grant.missing_permission(Requirement::Privilege(Power::Backup)).is_none() && !grant.user.is_empty()
         });
         if !is_user && caller.client.transport != Transport::Socket && policy.mode != AuthMode::Closed {
-            document.users.iter_mut().for_each(|user| user.password_hash.clear());
+            all_users(&mut document).for_each(|user| user.password_hash.clear());
         }
         Ok(document.encode_to_vec().into())
     }
@@ -363,8 +415,9 @@ impl AuthService {
         let users = |policy: &Policy| -> Vec<_> {
             policy.document.users.iter().map(|user| (user.name.clone(), user.rights.clone())).collect()
         };
-        Ok(backup_policy.is_used()
+        Ok(protects_keys(&backup_policy.document)
             && (backup_policy.mode != current.mode
+                || etcd_accounts::are_enabled(&backup_policy.document) != etcd_accounts::are_enabled(&current.document)
                 || backup_policy.document.roles != current.document.roles
                 || users(&backup_policy) != users(&current)))
     }
@@ -379,7 +432,7 @@ impl AuthService {
     ) -> Result<Option<v1::AuthChange>, ApiError> {
         let backup_policy = v1::Policy::decode(backup_policy)
             .map_err(|error| ApiError::bad_request(format!("cannot decode the users in the backup: {error}")))?;
-        if !is_used(&backup_policy) {
+        if !protects_keys(&backup_policy) {
             return Ok(None);
         }
         if self.router.is_bft() && mode_of(&backup_policy) == AuthMode::Closed {
@@ -399,8 +452,9 @@ impl AuthService {
             }
         }
         let current = Policy::decode(self.router.newest_policy(deadline).await?);
-        if current.is_used() {
-            let would_open = mode_of(&backup_policy) == AuthMode::Closed && current.mode != AuthMode::Closed;
+        if protects_keys(&current.document) {
+            let opens_etcd_keys = etcd_accounts::are_enabled(&backup_policy) && !etcd_accounts::are_enabled(&current.document);
+            let would_open = (mode_of(&backup_policy) == AuthMode::Closed || opens_etcd_keys) && current.mode != AuthMode::Closed;
             let reason = "the backup is from a cluster that requires authentication, but this cluster has its own users \
                  and allows anonymous access";
             return if would_open {
@@ -423,7 +477,8 @@ impl AuthService {
                      --without-users, which leaves the restored keys open to all clients.",
                 )
         })?;
-        self.require_tls(deadline).await.map_err(|error| {
+        let has_tls = if is_used(&backup_policy) { self.require_tls(deadline).await } else { Ok(()) };
+        has_tls.map_err(|error| {
             if error.code == ErrorCode::NotReady {
                 return error;
             }

@@ -259,6 +259,7 @@ faults! {
     DenialLiftedLocally,
     EarlyEndAccepted,
     EarlyReadUnchecked,
+    EtcdAccountsShared,
     EtcdCallsChangeNative,
     EtcdPermissionWidened,
     EtcdPinnedEarly,

@@ -174,7 +174,11 @@ impl ClusterAdmin {
             };
             self.router.wait_to_retry(RETRY_DELAY, deadline).await;
             // ACCESS-2: the permission may have been revoked while the request was waiting.
-            let privilege = if request.action == MembersAction::Jobs { Power::Monitor } else { Power::Operator };
+            let privilege = match request.action {
+                MembersAction::Jobs => Power::Monitor,
+                MembersAction::SetPolicy { .. } => Power::Admin,
+                _ => Power::Operator,
+            };
             let denied = self
                 .router
                 .allow(caller, privilege.as_str(), Requirement::Privilege(privilege), ReadConsistency::Local, deadline)

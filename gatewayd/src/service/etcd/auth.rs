@@ -2,7 +2,7 @@
 
 use super::{EtcdError, EtcdService};
 use crate::auth::audit::{Entry, Event, Subject};
-use crate::auth::{Caller, Credential, Grant, ReadConsistency, Requirement, login};
+use crate::auth::{Caller, Credential, Grant, Policy, ReadConsistency, Requirement, login};
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode, etcd as pb};
 use mareedb_ipc::world::wall_ms;
@@ -12,10 +12,10 @@ use tonic::Code;
 
 const AUTHENTICATE: &str = "etcd_authenticate";
 
-fn login_error(caller: &Caller, error: ApiError) -> EtcdError {
+fn login_error(caller: &Caller, policy: &Policy, error: ApiError) -> EtcdError {
     match error.code {
         // etcd's message would blame the password.
-        ErrorCode::Unauthenticated if !caller.client.is_confidential() => {
+        ErrorCode::Unauthenticated if !policy.accepts_credentials_from(&caller.client) => {
             EtcdError::Other(Code::FailedPrecondition, error.message)
         }
         ErrorCode::Unauthenticated => EtcdError::AuthFailed,
@@ -58,20 +58,21 @@ impl EtcdService {
         let (router, pb::AuthenticateRequest { name, password }) = (&self.router, request);
         let policy = router.await_policy(ReadConsistency::Linearizable, deadline).await?;
         router.check_transport(&caller.client)?;
-        if policy.mode == AuthMode::Off {
+        let own = policy.for_caller(caller);
+        if own.mode == AuthMode::Off {
             return Err(EtcdError::AuthNotEnabled);
         }
-        let credential = Credential::from_login(&name, &password, &policy);
+        let credential = Credential::from_login(&name, &password, own);
         let is_token = credential.is_token();
         // The request's own credential is ignored, because clients send the token that they want to replace.
-        let caller = Caller::new(caller.client.clone(), Some(Arc::new(credential)));
+        let caller = Caller::new(caller.client.clone(), Some(Arc::new(credential))).on_etcd_port();
         let grant =
             timeout_at(deadline, router.grant_of(&caller, &policy, true)).await.map_err(|_| EtcdError::TimedOut)?;
         router
             .require(&caller, AUTHENTICATE, Requirement::Nothing, grant)
-            .map_err(|error| login_error(&caller, error))?;
+            .map_err(|error| login_error(&caller, own, error))?;
         // ETCD-10: the token is bound to the hash that was verified, even if the password has changed since.
-        let token = if is_token { Some(password) } else { login::issue(&policy, &name, wall_ms()) };
+        let token = if is_token { Some(password) } else { login::issue(own, &name, wall_ms()) };
         // Only a policy from release 0.2.0 has no login key, and such a policy grants no access to etcd keys.
         let token = token.ok_or_else(|| {
             let remedy = format!("maree-db-cli user grant {name} --etcd-write PREFIX");
@@ -81,15 +82,18 @@ impl EtcdService {
         Ok(pb::AuthenticateResponse { header: self.auth_header(deadline).await?, token })
     }
 
-    /// Succeeds if anonymous clients already have no access to etcd keys. ACCESS-10: the mode is never changed here,
-    /// because it also applies to native clients.
+    /// Enables the etcd accounts. If the port uses the cluster's users, it succeeds if anonymous clients already have no
+    /// access to etcd keys. ACCESS-10: their mode is never changed here, because it also applies to native clients.
     pub(crate) async fn auth_enable(
         &self,
-        _: &Caller,
+        caller: &Caller,
         _: pb::AuthEnableRequest,
         deadline: Instant,
     ) -> Result<pb::AuthEnableResponse, EtcdError> {
         let policy = self.router.await_policy(ReadConsistency::Linearizable, deadline).await?;
+        if policy.for_caller(caller).is_etcd_accounts {
+            return Ok(pb::AuthEnableResponse { header: self.switch_accounts(caller, true, deadline).await? });
+        }
         let ways_to_keys = [Requirement::EtcdAnyKey, Requirement::Privilege(Power::Backup)];
         if ways_to_keys.into_iter().any(|need| policy.anonymous.missing_permission(need).is_none()) {
             let message = "anonymous clients can still read etcd keys; nothing was changed, because requiring \
@@ -99,14 +103,18 @@ impl EtcdService {
         Ok(pb::AuthEnableResponse { header: self.auth_header(deadline).await? })
     }
 
-    /// Succeeds if authentication is already off.
+    /// Disables the etcd accounts. If the port uses the cluster's users, it succeeds if their mode is already off.
     pub(crate) async fn auth_disable(
         &self,
-        _: &Caller,
+        caller: &Caller,
         _: pb::AuthDisableRequest,
         deadline: Instant,
     ) -> Result<pb::AuthDisableResponse, EtcdError> {
-        if self.router.await_policy(ReadConsistency::Linearizable, deadline).await?.mode != AuthMode::Off {
+        let policy = self.router.await_policy(ReadConsistency::Linearizable, deadline).await?;
+        if policy.for_caller(caller).is_etcd_accounts {
+            return Ok(pb::AuthDisableResponse { header: self.switch_accounts(caller, false, deadline).await? });
+        }
+        if policy.mode != AuthMode::Off {
             let message = "nothing was changed, because disabling authentication would also open the native keys to \
                            all clients. To do that, run as root on a node: maree-db-cli auth off";
             return Err(EtcdError::Other(Code::FailedPrecondition, message.into()));
@@ -117,10 +125,11 @@ impl EtcdService {
     /// Explains the denial of an anonymous caller while authentication is off, when etcd would let anyone manage users
     /// (ACCESS-3). Returns any other error unchanged.
     pub(crate) fn explain_missing_admin(&self, caller: &Caller, error: EtcdError) -> EtcdError {
-        let is_off = self.router.access.policy(ReadConsistency::Local).is_some_and(|it| it.mode == AuthMode::Off);
+        let policy = self.router.access.policy(ReadConsistency::Local);
+        let is_off = policy.is_some_and(|policy| policy.for_caller(caller).mode == AuthMode::Off);
         match error.for_caller(caller) {
             EtcdError::UserEmpty if is_off => {
-                let message = "only an admin can manage users, even while authentication is off. As root on a node, \
+                let message = "this cluster has users, so only an admin can manage them. As root on a node, \
                                run 'maree-db-cli user add NAME --power admin' and 'maree-db-cli auth on', and then \
                                log in as NAME (docs/users.md#manage-users-with-etcdctl)";
                 EtcdError::Other(Code::FailedPrecondition, message.into())
@@ -132,14 +141,14 @@ impl EtcdService {
     /// Reports whether credentials are checked, and the version of the policy.
     pub(crate) async fn auth_status(
         &self,
-        _: &Caller,
+        caller: &Caller,
         _: pb::AuthStatusRequest,
         deadline: Instant,
     ) -> Result<pb::AuthStatusResponse, EtcdError> {
         let policy = self.router.await_policy(ReadConsistency::Linearizable, deadline).await?;
         Ok(pb::AuthStatusResponse {
             header: self.auth_header(deadline).await?,
-            enabled: policy.mode != AuthMode::Off,
+            enabled: policy.for_caller(caller).mode != AuthMode::Off,
             auth_revision: policy.document.number,
         })
     }

@@ -1,17 +1,20 @@
 //! Sends the same random changes to users and roles to both servers, over JSON.
 //!
-//! It generates only permissions that Maree-DB can represent, and omits the user and the role `root`, because etcd
-//! protects them only while authentication is enabled.
+//! They have only permissions that Maree-DB can represent, and omit the user and the role `root`, because etcd protects
+//! them only while authentication is enabled. A fixed script covers those.
 
 use super::{start_reference, variable};
 use crate::etcd::protocol::post;
-use crate::etcd::serving_etcd;
-use crate::support::test_cluster;
+use crate::etcd::{bytes, serving_etcd};
+use crate::support::{TIMEOUT, test_cluster};
 use futures::future::join;
+use http::Method;
 use mareedb_history::Random;
+use mareedb_testbed::http::Client;
 use mareedb_testbed::tls::{Protection, USER};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
 const CALLS: usize = 400;
 const NAMES: [&str; 7] = ["a", "a", "a", "b", "b", "c", ""];
@@ -62,4 +65,49 @@ async fn random_user_and_role_calls_get_the_same_responses_as_from_etcd() {
         assert_eq!(actual, (status, expected), "{path} {body}");
     }
     assert!(errors.len() >= 8, "the calls should reach most errors: {errors:?}");
+}
+
+/// Runs a script that enables and disables authentication. Returns the status and the error of each call.
+async fn first_steps(addr: SocketAddr) -> Vec<(&'static str, u16, Value)> {
+    let (root, key) = (json!({"name": "root", "password": "pw"}), json!({"key": "aw=="}));
+    let (mut token, mut outcomes) = (String::new(), Vec::new());
+    for (route, is_logged_in, request) in [
+        ("auth/disable", false, json!({})),
+        ("auth/enable", false, json!({})),
+        ("auth/user/add", false, root.clone()),
+        ("auth/enable", false, json!({})),
+        ("auth/authenticate", false, root.clone()),
+        ("auth/role/add", false, json!({"name": "root"})),
+        ("auth/user/grant", false, json!({"user": "root", "role": "root"})),
+        ("auth/enable", false, json!({})),
+        ("kv/put", false, key.clone()),
+        ("auth/user/list", false, json!({})),
+        ("auth/disable", false, json!({})),
+        ("auth/authenticate", false, json!({"name": "root", "password": "wrong"})),
+        ("auth/authenticate", false, root),
+        ("kv/put", true, key.clone()),
+        ("auth/enable", true, json!({})),
+        ("auth/user/delete", true, json!({"name": "root"})),
+        ("auth/disable", true, json!({})),
+        ("kv/put", false, key),
+        ("auth/user/delete", false, json!({"name": "root"})),
+    ] {
+        let headers = Vec::from_iter(is_logged_in.then_some(("authorization", token.as_str())));
+        let (path, body) = (format!("/v3/{route}"), bytes(&request.to_string()));
+        let response = Client::new(addr).request(Method::POST, &path, &headers, body, TIMEOUT).await.unwrap();
+        let document = response.json();
+        if let Some(issued) = document["token"].as_str() {
+            token = issued.into();
+        }
+        outcomes.push((route, response.status.as_u16(), document["message"].clone()));
+    }
+    outcomes
+}
+
+#[tokio::test]
+async fn a_new_cluster_enables_and_disables_authentication_as_etcd_does() {
+    let testbed = test_cluster(1, "").protected_by(Protection::Open);
+    let (Some(etcd), testbed) = join(start_reference(), serving_etcd(testbed)).await else { return };
+    let (expected, actual) = join(first_steps(etcd.addr), first_steps(testbed.cluster.nodes[0].etcd())).await;
+    assert_eq!(actual, expected);
 }

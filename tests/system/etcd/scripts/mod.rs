@@ -1,5 +1,6 @@
 //! Tests the etcdctl commands with which operators' scripts manage users and members.
 
+mod accounts;
 mod members;
 mod users;
 

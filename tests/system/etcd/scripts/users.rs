@@ -12,14 +12,13 @@ use std::path::Path;
 
 const DENIED: &str = "etcdserver: permission denied";
 
-/// Runs etcd's usual first steps, and returns a client that is logged in as root.
+/// Runs etcd's usual first steps on a cluster that has users, and returns a client that is logged in as root.
 fn create_root(node: &Node, anonymous: &Etcdctl) -> Etcdctl {
-    // ACCESS-3
-    anonymous.fails("user add root:root-password", "maree-db-cli user add NAME --power admin");
-    anonymous.fails("user get root", "maree-db-cli user add NAME --power admin");
-    anonymous.fails("auth enable", "maree-db-cli auth close");
-    anonymous.ok("auth disable");
     let setup = anonymous.logged_in(&format!("setup:{}", add_user(node, "setup", "--power admin")));
+    // ACCESS-3
+    for line in ["user add root:root-password", "user get root", "auth enable"] {
+        anonymous.fails(line, "maree-db-cli user add NAME --power admin");
+    }
     run_as_root(node, "auth on");
     setup.fails("auth enable", "maree-db-cli auth close");
     run_as_root(node, "auth close --power backup");

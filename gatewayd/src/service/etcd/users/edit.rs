@@ -28,6 +28,8 @@ pub(super) enum Edit {
     DeleteRole(String),
     GrantPermission { role: String, permission: pb::Permission },
     RevokePermission { role: String, key: Bytes, range_end: Bytes },
+    Enable,
+    Disable,
 }
 
 /// Returns the permissions of a user.
@@ -190,6 +192,15 @@ fn revoke_permission(policy: &v1::Policy, role: &str, key: &[u8], range_end: &[u
     change_role(policy, role, None, granted.ok_or(EtcdError::PermissionNotGranted)?)
 }
 
+/// Requires credentials, provided that somebody can still manage the users. etcdctl recognizes these messages.
+fn enable(policy: &v1::Policy) -> Edited {
+    let missing = |what: &str| EtcdError::Other(Code::FailedPrecondition, format!("etcdserver: root user does not {what}"));
+    if !user_rights(policy, ROOT).map_err(|_| missing("exist"))?.roles.iter().any(|role| role == ROOT) {
+        return Err(missing("have root role"));
+    }
+    Ok((v1::Policy { mode: AuthMode::Closed.into(), ..policy.clone() }, "enable authentication".into()))
+}
+
 impl Edit {
     /// Returns whether the edit takes away the superuser, which etcd forbids while authentication is enabled.
     fn removes_root(&self) -> bool {
@@ -222,6 +233,8 @@ impl Edit {
             Edit::DeleteRole(name) => delete_role(policy, name),
             Edit::GrantPermission { role, permission } => grant_permission(policy, role, permission),
             Edit::RevokePermission { role, key, range_end } => revoke_permission(policy, role, key, range_end),
+            Edit::Enable => enable(policy),
+            Edit::Disable => Ok((v1::Policy { mode: AuthMode::Off.into(), ..policy.clone() }, "disable authentication".into())),
         }
     }
 }

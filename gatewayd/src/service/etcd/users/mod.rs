@@ -1,5 +1,5 @@
 //! The calls of etcd's Auth service that manage users and roles (docs/users.md#manage-users-with-etcdctl). They work on
-//! the same policy as the native API.
+//! the etcd accounts while those are in effect, and otherwise on the same users as the native API.
 
 mod edit;
 mod permission;
@@ -41,14 +41,19 @@ impl EtcdService {
         Ok(header)
     }
 
-    async fn hash_password(&self, name: &str, password: String, deadline: Instant) -> Result<Secrets, EtcdError> {
-        let user = v1::UserChange { name: name.into(), password: Some(password), ..Default::default() };
-        let mut change = v1::AuthChange { change_user: Some(user), ..Default::default() };
-        Ok(self.auth.prepare_secrets(&mut change, deadline).await?.0)
+    /// Enables or disables the etcd accounts.
+    pub(super) async fn switch_accounts(&self, caller: &Caller, is_on: bool, deadline: Instant) -> Result<Header, EtcdError> {
+        self.edit_users(caller, if is_on { Edit::Enable } else { Edit::Disable }, Secrets::default(), deadline).await
     }
 
-    async fn newest_users(&self, deadline: Instant) -> Result<v1::Policy, EtcdError> {
-        Ok(Policy::decode(self.router.newest_policy(deadline).await?).document)
+    async fn hash_password(&self, caller: &Caller, name: &str, password: String, deadline: Instant) -> Result<Secrets, EtcdError> {
+        let user = v1::UserChange { name: name.into(), password: Some(password), ..Default::default() };
+        let mut change = v1::AuthChange { change_user: Some(user), ..Default::default() };
+        Ok(self.auth.prepare_secrets(caller, &mut change, deadline).await?.0)
+    }
+
+    async fn newest_users(&self, caller: &Caller, deadline: Instant) -> Result<v1::Policy, EtcdError> {
+        Ok(Policy::decode(self.router.newest_policy(deadline).await?).for_caller(caller).document.clone())
     }
 
     /// Checks that the caller is an admin, or a user who `is_own`. As in etcd, users may read what applies to them.
@@ -64,7 +69,7 @@ impl EtcdService {
         let policy = self.router.await_policy(ReadConsistency::Linearizable, deadline).await?;
         self.router.check_transport(&caller.client)?;
         let grant = self.router.grant_of(caller, &policy, true).await;
-        let user = grant.as_ref().ok().and_then(|grant| policy.user(&grant.user));
+        let user = grant.as_ref().ok().and_then(|grant| policy.for_caller(caller).user(&grant.user));
         if user.is_some_and(|(user, _)| is_own(user)) {
             return Ok(None);
         }
@@ -82,7 +87,7 @@ impl EtcdService {
         let is_own = |user: &v1::User| user.name == request.name;
         let description = format!("show the user {}", sanitize(&request.name));
         let entry = self.allow_admin_or(caller, is_own, "/etcdserverpb.Auth/UserGet", description, deadline).await?;
-        let rights = self.newest_users(deadline).await.and_then(|policy| user_rights(&policy, &request.name));
+        let rights = self.newest_users(caller, deadline).await.and_then(|policy| user_rights(&policy, &request.name));
         let roles = finish_act(entry, rights)?.roles;
         Ok(pb::AuthUserGetResponse { header: self.auth_header(deadline).await?, roles })
     }
@@ -94,7 +99,7 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<pb::AuthUserListResponse, EtcdError> {
         caller.record_action("list the users");
-        let users = self.newest_users(deadline).await?.users.into_iter().map(|user| user.name).collect();
+        let users = self.newest_users(caller, deadline).await?.users.into_iter().map(|user| user.name).collect();
         Ok(pb::AuthUserListResponse { header: self.auth_header(deadline).await?, users })
     }
 
@@ -107,7 +112,7 @@ impl EtcdService {
         require_plain_password(&request.hashed_password)?;
         let secrets = match request.options.is_some_and(|options| options.no_password) {
             true => Secrets::default(),
-            false => self.hash_password(&request.name, request.password, deadline).await?,
+            false => self.hash_password(caller, &request.name, request.password, deadline).await?,
         };
         let header = self.edit_users(caller, Edit::AddUser(request.name), secrets, deadline).await?;
         Ok(pb::AuthUserAddResponse { header })
@@ -134,7 +139,7 @@ impl EtcdService {
         if request.password.is_empty() {
             return Err(EtcdError::Other(Code::InvalidArgument, "a password must not be empty".into()));
         }
-        let secrets = self.hash_password(&request.name, request.password, deadline).await?;
+        let secrets = self.hash_password(caller, &request.name, request.password, deadline).await?;
         let header = self.edit_users(caller, Edit::ChangePassword(request.name), secrets, deadline).await?;
         Ok(pb::AuthUserChangePasswordResponse { header })
     }
@@ -170,7 +175,7 @@ impl EtcdService {
         let has_role = |user: &v1::User| user.rights.as_ref().is_some_and(|it| it.roles.contains(&request.role));
         let description = format!("show the role {}", sanitize(&request.role));
         let entry = self.allow_admin_or(caller, has_role, "/etcdserverpb.Auth/RoleGet", description, deadline).await?;
-        let rights = self.newest_users(deadline).await.and_then(|policy| role_rights(&policy, &request.role));
+        let rights = self.newest_users(caller, deadline).await.and_then(|policy| role_rights(&policy, &request.role));
         let perm = permission::list(&finish_act(entry, rights)?);
         Ok(pb::AuthRoleGetResponse { header: self.auth_header(deadline).await?, perm })
     }
@@ -182,7 +187,7 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<pb::AuthRoleListResponse, EtcdError> {
         caller.record_action("list the roles");
-        let roles = self.newest_users(deadline).await?.roles.into_iter().map(|role| role.name).collect();
+        let roles = self.newest_users(caller, deadline).await?.roles.into_iter().map(|role| role.name).collect();
         Ok(pb::AuthRoleListResponse { header: self.auth_header(deadline).await?, roles })
     }
 

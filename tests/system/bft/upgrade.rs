@@ -1,6 +1,7 @@
 //! Tests rolling upgrades from 0.2.0, the first release with BFT mode, and from the latest release.
 
 use super::{QUORUM, load_on, start_bft};
+use crate::security::{assert_fails, command};
 use crate::support::releases::{released_server, replace, this_server};
 use crate::support::{
     TIMEOUT, await_healthy, await_json, cli_at, plain_test_cluster_of, poll_until, run, run_ok, stop, stop_and_verify,
@@ -42,6 +43,9 @@ async fn seven_nodes_are_upgraded_under_load_and_a_quorum_finalizes_the_upgrade(
     assert!(run(&testbed.cluster.nodes[0], &finalize, 1).contains("node7 must be online with this release"));
     assert!(run(&testbed.cluster.nodes[6], &finalize, 1).contains("still runs the previous release"));
     replace(&mut testbed, 6, &new, &load).await;
+
+    // After a downgrade, this name would make the node reject every change to its users.
+    assert_fails(&mut command(&testbed.cluster.nodes[6], "user add a:b --no-password"), "cluster finalize");
 
     // A node can be downgraded until a quorum has approved. The downgrade cancels the approvals.
     await_json(&testbed.cluster.nodes[0], "/v1/cluster", can_finalize).await;

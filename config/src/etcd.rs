@@ -2,7 +2,7 @@
 
 use crate::addresses::peer_problem;
 use crate::schema::Config;
-use crate::validate::{Findings, HISTORY_MS_MIN, add_finding, check_range};
+use crate::validate::{Findings, HISTORY_MS_MIN, add_finding, check_origins, check_range};
 
 pub(crate) fn check_etcd(config: &Config, findings: &mut Findings) {
     let etcd = &config.etcd;
@@ -29,6 +29,7 @@ pub(crate) fn check_etcd(config: &Config, findings: &mut Findings) {
         add_finding(findings, "etcd.history_ms", message);
     }
     check_range(findings, "etcd.progress_ms", etcd.progress_ms, 100, 3_600_000);
+    check_origins(findings, "etcd.origins", &etcd.origins);
 }
 
 fn check_port(config: &Config, findings: &mut Findings) {

@@ -487,6 +487,9 @@ pub struct Etcd {
     /// keys, so that they never see an empty store. It has no effect once there have been any such keys. Set it on all
     /// members. Since 0.4.
     pub await_data: bool,
+    /// Origins that may call the etcd API [from a browser](etcd.md#browsers), in addition to `server.origins`. `["*"]`
+    /// allows all, as etcd does by default. Since 0.4.
+    pub origins: Vec<String>,
 }
 impl Default for Etcd {
     fn default() -> Self {
@@ -501,6 +504,7 @@ impl Default for Etcd {
             key_file: None,
             client_ca_file: None,
             await_data: false,
+            origins: Vec::new(),
         }
     }
 }

@@ -82,11 +82,15 @@ fn check_server(server: &Server, findings: &mut Findings) {
     check_range(findings, "server.gateway_workers", u64::from(server.gateway_workers), 0, workers_max);
     check_range(findings, "server.stop_limit_ms", server.stop_limit_ms, 100, 600_000);
     check_range(findings, "server.drain_ms", server.drain_ms, 0, 600_000);
-    for origin in &server.origins {
+    check_origins(findings, "server.origins", &server.origins);
+}
+
+pub(crate) fn check_origins(findings: &mut Findings, key: &'static str, origins: &[String]) {
+    for origin in origins {
         if !is_origin(origin) {
             add_finding(
                 findings,
-                "server.origins",
+                key,
                 format!(
                     "'{origin}' is not a valid origin: expected https://HOST or http://HOST:PORT without a path, or *"
                 ),

@@ -22,7 +22,7 @@ const ALLOWED_HEADERS: &str = "accept, authorization, content-type, grpc-metadat
 
 impl EtcdApi {
     /// Applies the rules on origins, and breaks with the response if the request ends here. Continues with the origin
-    /// if `server.origins` does not list it, in which case the call must pass [`Exchange::check_cross_site`].
+    /// if no setting lists it, in which case the call must pass [`Exchange::check_cross_site`].
     pub(super) fn screen_origin(
         &self,
         target: Target,
@@ -34,7 +34,7 @@ impl EtcdApi {
         if format == Format::Grpc && origin.is_none() {
             return Continue(None);
         }
-        let rejection = match rest::screen_origin(&self.router, request) {
+        let rejection = match rest::screen_origin(&self.router, request, true) {
             Ok(Some(preflight)) => return Break(preflight.map(ResponseBody::small)),
             screened => screened.err(),
         };
@@ -51,7 +51,7 @@ impl EtcdApi {
             }
         }
         let Some(error) = rejection else { return Continue(None) };
-        let remedy = "Add the site to server.origins, or enable authentication and send a token (docs/etcd.md).";
+        let remedy = "Add the site to etcd.origins, or enable authentication and send a token (docs/etcd.md).";
         Break(format.error_response(error.with_remedy(remedy).into()))
     }
 }

@@ -41,7 +41,7 @@ pub(super) struct Exchange<'a> {
     pub(super) auth: RequestAuth,
     pub(super) deadlines: Deadlines,
     pub(super) needs_leader: bool,
-    /// Whether the call comes from a page that `server.origins` does not list.
+    /// Whether the call comes from a page whose origin no setting lists.
     pub(super) is_cross_site: bool,
 }
 

@@ -62,7 +62,7 @@ impl RestApi {
     /// Serves a request that has been admitted and authorized.
     pub(crate) async fn serve(&self, caller: &Caller, mut request: Request) -> Response {
         let app = &self.app;
-        match screen_origin(&app.router, &request) {
+        match screen_origin(&app.router, &request, false) {
             Ok(None) => {}
             Ok(Some(preflight)) => return preflight,
             Err(error) => return failure(error),

@@ -21,10 +21,10 @@ const FORWARDED_HOST: &str = "x-forwarded-host";
 /// How long a browser may cache a preflight response, in seconds.
 const PREFLIGHT_CACHE_S: u32 = 600;
 
-/// Checks that a request's origin is allowed. Returns the response if it is a CORS preflight request.
-pub(crate) fn screen_origin(router: &Router, request: &Request) -> Result<Option<Response>, ApiError> {
+/// Checks that a request's origin is [allowed](allowed_origin). Returns the response if it is a CORS preflight request.
+pub(crate) fn screen_origin(router: &Router, request: &Request, is_etcd: bool) -> Result<Option<Response>, ApiError> {
     let (method, headers) = (request.method(), request.headers());
-    if allowed_origin(router, headers).is_none() {
+    if allowed_origin(router, headers, is_etcd).is_none() {
         let host = request.uri().authority().map(|host| host.as_str());
         if is_cross_site(method, headers, host) || may_be_dns_rebinding(router, method, headers) {
             return Err(forbidden(headers));
@@ -35,9 +35,10 @@ pub(crate) fn screen_origin(router: &Router, request: &Request) -> Result<Option
     Ok(None)
 }
 
-/// Returns the request's `Origin` if `server.origins` allows it.
-pub(crate) fn allowed_origin<'a>(router: &Router, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
-    headers.get(header::ORIGIN).filter(|origin| is_allowed(&router.config.server.origins, origin))
+/// Returns the request's `Origin` if `server.origins` allows it or, for the etcd API, `etcd.origins`.
+pub(crate) fn allowed_origin<'a>(router: &Router, headers: &'a HeaderMap, is_etcd: bool) -> Option<&'a HeaderValue> {
+    let (common, etcd) = (&router.config.server.origins, &router.config.etcd.origins);
+    headers.get(header::ORIGIN).filter(|origin| is_allowed(common, origin) || (is_etcd && is_allowed(etcd, origin)))
 }
 
 /// Allows pages from `origin` to read a response.

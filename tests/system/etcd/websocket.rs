@@ -190,7 +190,7 @@ fn is_readable(response: &Response) -> bool {
 
 #[track_caller]
 fn assert_forbidden(error: &Value) {
-    assert!(error["code"] == 7 && error["message"].as_str().unwrap().contains("server.origins"), "{error}");
+    assert!(error["code"] == 7 && error["message"].as_str().unwrap().contains("etcd.origins"), "{error}");
 }
 
 /// SEC-11
@@ -207,13 +207,17 @@ async fn sec_11_a_page_uses_an_open_etcd_port_only_if_its_origin_is_listed() {
     assert!(!is_readable(&fetch(addr, Method::OPTIONS, "/v3/kv/put", &preflight, "").await));
     assert_eq!(EtcdClient::new(addr).get("a").await.unwrap(), None);
 
-    let testbed = test_cluster(1, "");
-    testbed.cluster.nodes[0].add_setting("server", "origins = ['*']").unwrap();
-    let testbed = serving_etcd(testbed).await;
-    let addr = testbed.cluster.nodes[0].etcd();
-    assert_eq!(open(addr, "/v3/kv/put", FROM_PAGE).call(PUT)["header"]["revision"], "2");
-    let put = fetch(addr, Method::POST, "/v3/kv/put", &[], PUT).await;
-    assert!(put.status == 200 && is_readable(&put), "{put:?}");
+    for (section, opens_rest) in [("server", true), ("etcd", false)] {
+        let testbed = test_cluster(1, "");
+        testbed.cluster.nodes[0].add_setting(section, "origins = ['*']").unwrap();
+        let testbed = serving_etcd(testbed).await;
+        let (node, addr) = (&testbed.cluster.nodes[0], testbed.cluster.nodes[0].etcd());
+        assert_eq!(open(addr, "/v3/kv/put", FROM_PAGE).call(PUT)["header"]["revision"], "2");
+        let put = fetch(addr, Method::POST, "/v3/kv/put", &[], PUT).await;
+        assert!(put.status == 200 && is_readable(&put), "{put:?}");
+        let native = fetch(node.rest(), Method::PUT, "/v1/kv/a", &[], "v").await;
+        assert_eq!([native.status.is_success(), is_readable(&native)], [opens_rest; 2], "{native:?}");
+    }
 }
 
 /// SEC-19

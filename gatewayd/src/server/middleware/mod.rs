@@ -151,7 +151,8 @@ impl Gate {
     }
 
     fn common_headers<B>(&self, request: &Request<B>, allows_cors: bool) -> CommonHeaders {
-        let origin = rest::allowed_origin(&self.router, request.headers()).filter(|_| allows_cors).cloned();
+        let is_etcd = self.port() == Port::Etcd;
+        let origin = rest::allowed_origin(&self.router, request.headers(), is_etcd).filter(|_| allows_cors).cloned();
         CommonHeaders {
             router: self.router.clone(),
             requests: self.requests.clone(),
@@ -166,7 +167,7 @@ struct CommonHeaders {
     router: Arc<Router>,
     requests: Arc<Requests>,
     version: Version,
-    /// The request's origin, if `server.origins` allows it.
+    /// The request's origin, if it is allowed.
     origin: Option<HeaderValue>,
 }
 

@@ -18,6 +18,8 @@ pub const TXN: &str = "/etcdserverpb.KV/Txn";
 const RANGES: [&str; 3] = ["/etcdserverpb.KV/Range", "/etcdserverpb.KV/DeleteRange", "/etcdserverpb.KV/RangeStream"];
 /// The memory of a condition or an operation as a message, a step and a result.
 const ELEMENT_BYTES: usize = 512;
+/// The most conditions and operations in a transaction, which bounds its memory in storaged on every member.
+const ELEMENTS_MAX: usize = 1 << 17;
 
 /// The reason why a request was not decoded.
 #[derive(Debug, PartialEq, Eq)]
@@ -48,6 +50,7 @@ pub struct Decoder {
     method: &'static str,
     encoding: Option<Encoding>,
     message_bytes_max: usize,
+    elements_max: usize,
     buffer: BytesMut,
     objects: json::ObjectScanner,
     /// The memory that the last message needs beyond its own bytes.
@@ -58,7 +61,15 @@ impl Decoder {
     /// Creates a decoder for the requests of `method`, which must be one of [`json::methods`].
     pub fn new(format: Format, method: &'static str, encoding: Option<Encoding>, message_bytes_max: usize) -> Decoder {
         let (buffer, objects) = Default::default();
-        Decoder { format, method, encoding, message_bytes_max, buffer, objects, element_bytes: 0 }
+        let elements_max = REQUEST_LIMIT.max;
+        Decoder { format, method, encoding, message_bytes_max, elements_max, buffer, objects, element_bytes: 0 }
+    }
+
+    /// Allows as many elements in a transaction as fit in a budget for requests. One request may take three quarters of
+    /// that, and each of its bytes stands for two in memory.
+    pub(super) fn within_budget(self, request_bytes: usize) -> Decoder {
+        let elements_max = (2 * (request_bytes / 4 * 3) / ELEMENT_BYTES).clamp(REQUEST_LIMIT.max, ELEMENTS_MAX);
+        Decoder { elements_max, ..self }
     }
 
     /// Appends a part of the body.
@@ -101,7 +112,7 @@ impl Decoder {
         if let Some(message) = &message {
             let mut size = Size::default();
             if self.method == TXN {
-                size.add_txn(message, REQUEST_LIMIT.max, DEPTH_MAX).ok_or(DecodeError::TooManyOperations)?;
+                size.add_txn(message, self.elements_max, DEPTH_MAX).ok_or(DecodeError::TooManyOperations)?;
             } else if message.len() > SMALL_BYTES && RANGES.contains(&self.method) {
                 size.add_key(message, nested_txn::KEY);
             }

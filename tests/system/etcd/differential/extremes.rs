@@ -175,3 +175,28 @@ async fn the_deepest_transactions_get_the_same_responses_as_from_etcd() {
     }
     assert_eq!(json_txn(addr, 10_000).await.0, 400);
 }
+
+/// Returns a transaction with `width` cubed operations, in three levels.
+fn cube(width: usize, operation: impl Fn(usize) -> Request) -> Vec<u8> {
+    let txn_of = |requests: &mut dyn Iterator<Item = Request>| pb::TxnRequest {
+        success: requests.take(width).map(|request| pb::RequestOp { request: Some(request) }).collect(),
+        ..Default::default()
+    };
+    let mut operations = (0..).map(operation);
+    let mut rows = std::iter::repeat_with(|| Request::RequestTxn(txn_of(&mut operations)));
+    let mut planes = std::iter::repeat_with(|| Request::RequestTxn(txn_of(&mut rows)));
+    txn_of(&mut planes).encode_to_vec()
+}
+
+#[tokio::test]
+async fn the_widest_transactions_get_the_same_responses_as_from_etcd() {
+    let (Some(etcd), testbed) = join(start_reference(), etcd_cluster(1, "")).await else { return };
+    let addr = testbed.cluster.nodes[0].etcd();
+    // These 59,319 puts nearly fill etcd's largest request.
+    let puts = cube(39, |number| put(format!("key/{number:08}"), "value".into()));
+    let count = pb::RangeRequest { count_only: true, ..prefix("key/") };
+    for txn in [puts, cube(1, |_| Request::RequestRange(count.clone()))] {
+        let (expected, actual) = join(raw_txn(etcd.addr, &txn), raw_txn(addr, &txn)).await;
+        assert!(actual.0 == Code::Ok && expected == actual, "{} and {}", expected.1, actual.1);
+    }
+}

@@ -99,7 +99,7 @@ impl<'a> Exchange<'a> {
         match self.unless_leaderless(handler(&self.api.service, &self.auth.caller, message, deadline)).await {
             Err(EtcdError::TooLarge) if is_oversized => Err(EtcdError::MessageTooLarge),
             Err(EtcdError::NoSpace) => {
-                self.api.service.on_put_rejected(bytes);
+                Box::pin(self.api.service.on_put_rejected(bytes)).await;
                 Err(EtcdError::NoSpace)
             }
             result => result,

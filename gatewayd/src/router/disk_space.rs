@@ -5,6 +5,7 @@
 
 use super::Router;
 use crate::daemons::StatusPages;
+use crate::peer::frame::RejectedPut;
 use crate::view::quorum_size;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::ETCD_GROUP;
@@ -12,7 +13,7 @@ use mareedb_ipc::wire::stable::command::{Op, SCALE_LEVEL, Txn};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, Step};
 use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
 use mareedb_ipc::{Cell, EtcdUsage, Gauge};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
@@ -106,6 +107,8 @@ impl Report {
 pub(crate) struct DiskSpace {
     status_pages: OnceLock<Arc<StatusPages>>,
     reports: RwLock<BTreeMap<String, Report>>,
+    /// The last put of the etcd API that a member has rejected, unless its alarm was disarmed.
+    pub(crate) rejected_put: Mutex<Option<RejectedPut>>,
 }
 
 impl DiskSpace {

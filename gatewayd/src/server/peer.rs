@@ -211,6 +211,7 @@ fn deny_call(router: &Router, (caller, has_tls): (&NodeIdentity, bool), call: &C
             Reply::Chain(Err(ChainError::NotReady("the remote node does not recognise this node as a member".into())))
         }
         Call::Chains(_) => Reply::Chains(Vec::new()),
+        Call::Alarm(_) => Reply::Alarm,
         Call::Transfer { .. } | Call::Drain(_) | Call::Evacuate => Reply::Transferred(Err(ConsensusError::NotReady)),
         Call::Members(_) => Reply::Members(Err(MembersError::new(
             MembersErrorKind::NotReady,
@@ -377,6 +378,10 @@ async fn execute(router: &Router, call: Call, until: Instant) -> Reply {
         Call::Evacuate => {
             let _ = router.calls().admin(AdminRequest::Evacuate).await;
             Reply::Drained
+        }
+        Call::Alarm(rejected) => {
+            *router.disk_space.rejected_put.lock() = rejected;
+            Reply::Alarm
         }
         Call::Transfer { to } => {
             let to = to.map(NodeId);

@@ -70,6 +70,9 @@ fn calls() -> Vec<(Call, &'static str)> {
         (members(remove), "06 0175 05 02 016e 01"),
         (members(cancel), "06 0175 05 03 016e"),
         (members(MembersAction::Finalize), "06 0175 05 04"),
+        (members(MembersAction::Expect { addr: "a".into(), is_learner: true }), "06 0175 05 09 0161 01"),
+        (members(MembersAction::Admit { addr: "a".into() }), "06 0175 05 0a 0161"),
+        (members(MembersAction::Relocate { node: 2, addr: "a".into() }), "06 0175 05 0b 02 0161"),
         (Call::Drain(true), "07 01"),
         (Call::ReadIndex { group }, "08 01"),
     ]
@@ -169,6 +172,7 @@ fn calls_of_level_4() -> impl Iterator<Item = (Call, String)> {
         views,
         (Call::Evacuate, "0c".to_owned()),
         (Call::Close { group: GROUP, revision: Revision(5) }, "0d 01 05".to_owned()),
+        (Call::Alarm(Some(super::RejectedPut { node: 2, bytes: 3, revision: 4 })), "0e 01 02 03 04".to_owned()),
     ])
 }
 

@@ -148,6 +148,19 @@ pub enum Call {
         /// A ticket.
         revision: Revision,
     },
+    /// Raise or disarm the etcd API's NOSPACE alarm. Since format level 5.
+    Alarm(Option<RejectedPut>),
+}
+
+/// A put of the etcd API that was rejected for lack of space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RejectedPut {
+    /// The id of the node that rejected it.
+    pub node: u64,
+    /// The size of the request.
+    pub bytes: u64,
+    /// The highest revision that the node had reported by then.
+    pub revision: u64,
 }
 
 /// The reply to a [`Call`]. This type is sent between nodes, so add variants only at the end.
@@ -173,6 +186,8 @@ pub enum Reply {
     Chain(Result<Box<ChainReply>, ChainError>),
     /// The requested chains that the node has.
     Chains(Vec<ChainView>),
+    /// The receiver has responded to [`Call::Alarm`]. Since format level 5.
+    Alarm,
 }
 
 impl Reply {

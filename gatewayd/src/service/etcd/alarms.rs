@@ -4,12 +4,15 @@
 use super::auth::finish_act;
 use super::{EtcdError, EtcdService};
 use crate::auth::{Caller, ReadConsistency, Requirement};
+use crate::peer::frame::{Call, RejectedPut};
 use crate::router::{RETRY_DELAY, WriteKind};
+use futures::future::join_all;
 use mareedb_api::etcd as pb;
 use mareedb_api::values::Power;
 use mareedb_ipc::EtcdUsage;
+use mareedb_ipc::wire::stable::command::SCALE_LEVEL;
 use mareedb_ipc::wire::view::GroupView;
-use mareedb_ipc::wire::{ETCD_GROUP, Revision};
+use mareedb_ipc::wire::{ETCD_GROUP, NodeId, Revision};
 use pb::alarm_request::AlarmAction;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -19,28 +22,53 @@ use tonic::Code;
 const MARGIN_BYTES: u64 = 64 << 10;
 /// The time within which storaged publishes the size of the data.
 const USAGE_DELAY: Duration = Duration::from_secs(1);
+/// The time for which a call waits for the other members to take over a change of the alarm.
+const SHARE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The minimum time between two messages about an alarm that is already raised.
+const SHARE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The last put that this node rejected for lack of space. The default stands for none.
-#[derive(Clone, Copy, Default)]
-pub(super) struct RejectedPut {
-    bytes: u64,
-    /// The highest revision that this node had reported by then.
-    revision: u64,
-}
-
-/// Returns whether the quota is nearly used up, or has no space for the last rejected put.
-fn is_full(usage: &EtcdUsage, rejected: RejectedPut) -> bool {
+/// Returns whether the quota still has no space for a rejected put.
+fn is_blocked(usage: &EtcdUsage, rejected: &RejectedPut) -> bool {
     let left = usage.quota_bytes.saturating_sub(usage.data_bytes);
     // A put that exceeds the whole quota says nothing about others. A usage from before the put may be too low.
-    let is_blocked =
-        rejected.bytes <= usage.quota_bytes && (left < rejected.bytes || usage.revision < rejected.revision);
-    usage.quota_bytes > 0 && (is_blocked || left <= MARGIN_BYTES.min(usage.quota_bytes / 100))
+    (1..=usage.quota_bytes).contains(&rejected.bytes) && (left < rejected.bytes || usage.revision < rejected.revision)
+}
+
+/// Returns whether the quota is nearly used up.
+fn is_full(usage: &EtcdUsage) -> bool {
+    let left = usage.quota_bytes.saturating_sub(usage.data_bytes);
+    usage.quota_bytes > 0 && left <= MARGIN_BYTES.min(usage.quota_bytes / 100)
 }
 
 impl EtcdService {
-    /// Raises the alarm on this node until a request of this size would fit.
-    pub(crate) fn on_put_rejected(&self, bytes: u64) {
-        *self.rejected_put.lock() = RejectedPut { bytes, revision: self.reported.revision().0 };
+    /// Raises the alarm on all members until a request of this size would fit.
+    pub(crate) async fn on_put_rejected(&self, bytes: u64) {
+        let Some(NodeId(node)) = self.router.view().and_then(|view| view.me.id) else { return };
+        let rejected = Some(RejectedPut { node, bytes, revision: self.reported.revision().0 });
+        let is_due = {
+            let before = std::mem::replace(&mut *self.router.disk_space.rejected_put.lock(), rejected);
+            let mut shared_at = self.alarm_shared_at.lock();
+            let is_due = before.is_none() || shared_at.is_none_or(|at| at.elapsed() >= SHARE_INTERVAL);
+            if is_due {
+                *shared_at = Some(Instant::now());
+            }
+            is_due
+        };
+        if is_due {
+            self.share_alarm(rejected).await;
+        }
+    }
+
+    /// Sends the last rejected put to the other members. One that misses it learns of the next.
+    async fn share_alarm(&self, rejected: Option<RejectedPut>) {
+        let Some(view) = self.router.view().filter(|view| view.level >= SCALE_LEVEL) else { return };
+        let (mut calls, deadline) = (Vec::new(), Instant::now() + SHARE_TIMEOUT);
+        for member in &view.members {
+            if member.online && Some(member.id) != view.me.id {
+                calls.push(self.router.forward(&member.addr, deadline, Call::Alarm(rejected)));
+            }
+        }
+        join_all(calls).await;
     }
 
     /// Returns the size of the local replica, or what the leader has reported if there is none.
@@ -53,19 +81,21 @@ impl EtcdService {
         })
     }
 
-    /// Returns the ids of the members that have the alarm: those whose disks block puts, or this one for the quota.
+    /// Returns the ids of the members that have the alarm: those whose disks block puts, the one that has rejected a
+    /// put, or this one for a full quota.
     pub(crate) fn members_without_space(&self) -> Vec<u64> {
         let Some(view) = self.router.view() else { return Vec::new() };
         let Some(group) = view.group(ETCD_GROUP) else { return Vec::new() };
         let mut nodes = Vec::from_iter(self.router.blocking_disks(&view, group, WriteKind::Put).iter().map(|it| it.id));
-        let rejected = *self.rejected_put.lock();
-        if nodes.is_empty() && is_full(&self.usage(group), rejected) {
-            nodes.extend(view.me.id);
+        if nodes.is_empty() {
+            let (usage, rejected) = (self.usage(group), *self.router.disk_space.rejected_put.lock());
+            let raised_by = rejected.filter(|put| is_blocked(&usage, put)).map(|put| NodeId(put.node));
+            nodes.extend(raised_by.or(view.me.id.filter(|_| is_full(&usage))));
         }
         nodes.into_iter().map(|node| self.member_id(node)).collect()
     }
 
-    /// Forgets the last rejected put, and returns the members whose alarm has ended.
+    /// Makes all members forget the last rejected put, and returns the members whose alarm has ended.
     async fn disarm(&self, caller: &Caller, revision: Revision, deadline: Instant) -> Result<Vec<u64>, EtcdError> {
         let mut members = self.members_without_space();
         if members.is_empty() {
@@ -74,7 +104,8 @@ impl EtcdService {
         let operator = Requirement::Privilege(Power::Operator);
         let grant = self.router.allow(caller, "operator", operator, ReadConsistency::Local, deadline).await?;
         let entry = self.begin_act(caller, &grant, "/etcdserverpb.Maintenance/Alarm", "disarm NOSPACE".into())?;
-        *self.rejected_put.lock() = RejectedPut::default();
+        *self.router.disk_space.rejected_put.lock() = None;
+        self.share_alarm(None).await;
         // A script checks the health next, which must reflect the keys that it has just deleted.
         let until = deadline.min(Instant::now() + USAGE_DELAY);
         while self.router.disk_space.etcd_usage().is_some_and(|it| it.revision < revision.0) && Instant::now() < until {
@@ -126,7 +157,8 @@ mod tests {
             (1_000, 500, (1_001, 8), false),
         ] {
             let usage = EtcdUsage { quota_bytes, data_bytes: quota_bytes - left, revision: 7, ..EtcdUsage::default() };
-            assert_eq!(is_full(&usage, RejectedPut { bytes, revision }), expected, "{usage:?}, {bytes} bytes");
+            let has_alarm = is_full(&usage) || is_blocked(&usage, &RejectedPut { node: 1, bytes, revision });
+            assert_eq!(has_alarm, expected, "{usage:?}, {bytes} bytes");
         }
     }
 }

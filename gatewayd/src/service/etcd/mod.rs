@@ -67,7 +67,8 @@ pub(crate) struct EtcdService {
     leaderless_since: parking_lot::Mutex<Option<Instant>>,
     /// The number of elections that this process has seen after it first knew a leader.
     leader_changes: AtomicU64,
-    rejected_put: parking_lot::Mutex<alarms::RejectedPut>,
+    /// When this node last told the others about a rejected put.
+    alarm_shared_at: parking_lot::Mutex<Option<Instant>>,
 }
 
 /// Returns the cluster's id as a non-zero number.
@@ -91,7 +92,7 @@ impl EtcdService {
             reported: freshness::Reported::new(),
             leaderless_since: None.into(),
             leader_changes: AtomicU64::new(0),
-            rejected_put: parking_lot::Mutex::default(),
+            alarm_shared_at: None.into(),
             auth,
             cluster,
             router,

@@ -137,3 +137,21 @@ async fn metrics_health_and_alarms_have_etcds_form() {
         metrics_need_the_monitor_privilege(node);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rejected_put_raises_the_alarm_on_all_members_and_any_of_them_disarms_it() {
+    let testbed = serving_etcd(test_cluster(3, "[etcd]\nquota_bytes = 100000\n")).await;
+    let nodes = &testbed.cluster.nodes;
+    let (clients, value) = (Vec::from_iter(nodes.iter().map(|node| EtcdClient::new(node.etcd()))), "v".repeat(60_000));
+    clients[0].put("first", &value).await.unwrap();
+    clients[1].put("second", &value).await.unwrap_err();
+    let raised = alarms(&clients[1], AlarmAction::Get).await;
+    assert_eq!(raised.len(), 1);
+    for (node, client) in nodes.iter().zip(&clients) {
+        assert_eq!((alarms(client, AlarmAction::Get).await, get(node, "/health").await.0), (raised.clone(), 503));
+    }
+    assert_eq!(alarms(&clients[2], AlarmAction::Deactivate).await, raised);
+    for client in &clients {
+        assert_eq!(alarms(client, AlarmAction::Get).await, [0; 0]);
+    }
+}

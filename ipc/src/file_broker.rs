@@ -23,6 +23,8 @@ pub const ADMIN_FD: &str = "MAREEDB_ADMIN_FD";
 /// The environment variable that holds the descriptor of a file in which gatewayd records whether the node has users,
 /// as a [`SharedValue`] of `bool`.
 pub const USERS_MARKER_FD: &str = "MAREEDB_USERS_MARKER_FD";
+/// The environment variable that holds the descriptor of a file without a name, in which gatewayd sorts.
+pub const SCRATCH_FD: &str = "MAREEDB_SCRATCH_FD";
 /// Requested capacity of the audit log pipe, in bytes. The system limit may be lower.
 pub const AUDIT_PIPE_BYTES: i32 = 1 << 20;
 /// The size limit of a [`SharedValue`]. It allows for seven certificate files of 1 MiB each.

@@ -29,6 +29,7 @@ mod exits;
 mod name_file;
 mod node;
 mod retry;
+mod scratch_file;
 mod slot;
 mod thread_counts;
 mod threads;
@@ -210,6 +211,10 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     match users_marker::open(data_dir) {
         Ok(marker) => options.for_gateway.push((mareedb_ipc::file_broker::USERS_MARKER_FD, marker)),
         Err(error) => tracing::warn!("cannot open the file has-users in the data directory: {error}"),
+    }
+    match scratch_file::create(data_dir) {
+        Ok(file) => options.for_gateway.push((mareedb_ipc::file_broker::SCRATCH_FD, file)),
+        Err(error) => tracing::warn!("cannot create a temporary file, so large etcd snapshots will be slow: {error}"),
     }
     let resources = Resources {
         admin_socket: admin_socket.ok(),

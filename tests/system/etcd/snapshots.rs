@@ -283,6 +283,8 @@ async fn a_snapshot_with_more_keys_than_fit_in_a_sort_is_restored() {
     }
     let (revision, keys) = contents(&etcd).await;
     let real = go_back(node, &dir.path().join("snapshot"), revision).await;
+    let log = node.log_tail();
+    assert!(log.contains("sorting an etcd snapshot on disk") && !log.contains("cannot sort"), "{log}");
     let restored = EtcdClient::new(real.addr);
     assert!(contents(&restored).await == (revision + 1, keys), "the restored keys differ");
     assert_eq!(restored.leases().lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().get_ref().leases.len(), 5_000);

@@ -38,10 +38,12 @@ use crate::service::cluster::ClusterAdmin;
 use crate::service::lease::Renewals;
 use crate::service::watch::WatchService;
 use mareedb_api::etcd as pb;
+use mareedb_ipc::file_broker::{SCRATCH_FD, inherited};
 use mareedb_ipc::wire::stable::command::{Op, OpResult};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{ETCD_GROUP, NodeId, Revision};
+use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -59,6 +61,8 @@ pub(crate) struct EtcdService {
     renewal_slots: Arc<Semaphore>,
     /// Held while a snapshot has a pin. storaged keeps only a few, so concurrent snapshots would displace backups.
     snapshot_pin: Arc<tokio::sync::Mutex<()>>,
+    /// The file in which one snapshot at a time sorts its keys.
+    scratch: Option<Arc<tokio::sync::Mutex<File>>>,
     /// The highest term in any header. Patroni leaves a node whose term falls, and the view has none while consensusd
     /// restarts.
     term: AtomicU64,
@@ -88,6 +92,7 @@ impl EtcdService {
             renewals: Renewals::new(router.clone()),
             renewal_slots: Arc::new(Semaphore::new(lease::SHARED_RENEWALS_MAX)),
             snapshot_pin: Arc::default(),
+            scratch: inherited(SCRATCH_FD).map(|fd| Arc::new(File::from(fd).into())),
             term: AtomicU64::new(1),
             reported: freshness::Reported::new(),
             leaderless_since: None.into(),

@@ -51,15 +51,24 @@ impl Totals {
     }
 }
 
-/// Visits the leaves in key order, given the page at which they start.
-pub(super) async fn survey(
-    keys: &ReplicaKeys,
+/// A pass that visits the leaves in key order.
+pub(super) struct Survey<'a> {
+    keys: &'a ReplicaKeys,
+    /// The page at which the leaves start.
     first_page: u64,
-    mut visit: impl FnMut(Leaf),
-) -> Result<Totals, EtcdError> {
-    let (mut totals, mut next) = (Totals::default(), Some(Bytes::new()));
-    while let Some(start) = next {
-        let (found, _memory) = keys.page(start, u64::MAX, true).await?;
+    next: Option<Bytes>,
+    pub(super) totals: Totals,
+}
+
+impl<'a> Survey<'a> {
+    pub(super) fn new(keys: &'a ReplicaKeys, first_page: u64) -> Survey<'a> {
+        Survey { keys, first_page, next: Some(Bytes::new()), totals: Totals::default() }
+    }
+
+    /// Visits the leaves of the next page of keys. Returns whether there are more.
+    pub(super) async fn advance(&mut self, mut visit: impl FnMut(Leaf)) -> Result<bool, EtcdError> {
+        let Some(start) = self.next.take() else { return Ok(false) };
+        let (found, _memory) = self.keys.page(start, u64::MAX, true).await?;
         for (item, value_bytes) in found.page.items.into_iter().zip(found.value_bytes) {
             let revision = item.mod_revision.0;
             let value_field = match value_bytes {
@@ -67,12 +76,18 @@ pub(super) async fn survey(
                 bytes => 1 + encoded_len_varint(bytes.into()) + bytes as usize,
             };
             let record_bytes = REVISION_KEY_BYTES + convert::key_value(item).encoded_len() + value_field;
-            visit(Leaf { revision, page: first_page + totals.pages });
-            totals.add(revision, node_pages(1, record_bytes));
+            visit(Leaf { revision, page: self.first_page + self.totals.pages });
+            self.totals.add(revision, node_pages(1, record_bytes));
         }
-        next = found.page.next;
+        self.next = found.page.next;
+        Ok(self.next.is_some())
     }
-    Ok(totals)
+
+    /// Visits all remaining leaves.
+    pub(super) async fn finish(mut self, mut visit: impl FnMut(Leaf)) -> Result<Totals, EtcdError> {
+        while self.advance(&mut visit).await? {}
+        Ok(self.totals)
+    }
 }
 
 /// Selects a fixed number of the lowest leaves that follow a given one.

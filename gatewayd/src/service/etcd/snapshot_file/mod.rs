@@ -3,6 +3,8 @@
 //! **Invariant.** ETCD-30: a snapshot file has exactly the keys and leases of one revision. Otherwise the stream fails
 //! before the checksum, without which neither etcdctl nor etcd accepts the file.
 
+mod branches;
+mod disk_sort;
 mod leases;
 mod leaves;
 mod output;
@@ -13,17 +15,19 @@ use crate::auth::audit::{Event, Subject};
 use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::bolt::{Tree, Writer};
 use crate::limits::responses::Recipient;
+use branches::Branches;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt, future};
 use leases::Leases;
-use leaves::{Leaf, Lowest, Totals, revision_key};
+use leaves::{Leaf, Survey, Totals, revision_key};
 use mareedb_api::etcd as pb;
 use mareedb_api::values::Power;
 use output::Output;
 use prost::Message;
+use std::fs::File;
 use std::sync::Arc;
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 use tonic::Code;
 
 const OPERATION: &str = "etcd_snapshot";
@@ -36,8 +40,6 @@ const ATTEMPTS: u32 = 3;
 const MESSAGES_AHEAD: usize = 4;
 /// The number of keys in one part of the file. Their padding must fit in a frame beside a full page of items.
 const KEYS_PER_PART: u64 = 512;
-/// The number of leaves whose branches make one part of the file.
-const LEAVES_PER_PART: usize = 16_384;
 /// The buckets that etcd expects, and that have nothing to hold.
 const EMPTY_BUCKETS: [&str; 7] = ["alarm", "auth", "authRoles", "authUsers", "cluster", "members", "members_removed"];
 
@@ -68,7 +70,7 @@ impl EtcdService {
             let header = self.header(contents.keys.revision);
             let writer = Writer::new(contents.pages());
             let output = Output::new(self.router.clone(), caller, recipient, sender, header, writer);
-            contents.send(output).await
+            contents.send(output, self.scratch.clone()).await
         };
         let (task, outcome) = send.boxed().remote_handle();
         tokio::spawn(task);
@@ -103,7 +105,7 @@ impl EtcdService {
 
     async fn measure_snapshot(self: &Arc<Self>, fresh: ReadConsistency) -> Result<Contents, EtcdError> {
         let (keys, leases) = self.clone().pin_leases(fresh).await?;
-        let totals = leaves::survey(&keys, 0, |_| {}).await?;
+        let totals = Survey::new(&keys, 0).finish(|_| {}).await?;
         Ok(Contents { keys, totals, leases })
     }
 }
@@ -116,13 +118,13 @@ impl Contents {
         self.leases.pages() + keys + meta + EMPTY_BUCKETS.len() as u64
     }
 
-    async fn send(self, mut output: Output) -> Result<(), EtcdError> {
+    async fn send(self, mut output: Output, scratch: Option<Arc<Mutex<File>>>) -> Result<(), EtcdError> {
         let Contents { keys, totals, leases } = self;
         // ETCD-21: this releases the memory of the leases before that of the sort is awaited.
         let lease_root = leases.send(&mut output).await?;
         let (first_page, mut tree) = (output.writer.next_page(), Tree::new(totals.keys + 1));
         send_leaves(&keys, totals, &mut output).await?;
-        send_branches(&keys, totals, first_page, &mut tree, &mut output).await?;
+        Branches { keys: &keys, totals, first_page, tree: &mut tree, output: &mut output }.send(scratch).await?;
 
         // etcd continues at the next revision, with all history compacted. A watch from there misses no event.
         // `etcdutl snapshot restore --bump-revision` counts from the last record, so a tombstone marks that revision.
@@ -158,30 +160,3 @@ async fn send_leaves(keys: &ReplicaKeys, expected: Totals, output: &mut Output) 
     totals.check(expected)
 }
 
-/// Sends the branches, which list the leaves in the order of their revisions. Each pass over the keys finds as many of
-/// the next leaves as fit in the memory of one sort.
-async fn send_branches(
-    keys: &ReplicaKeys,
-    totals: Totals,
-    first_page: u64,
-    tree: &mut Tree,
-    output: &mut Output,
-) -> Result<(), EtcdError> {
-    let (router, mut left, mut after) = (output.router.clone(), totals.keys, None);
-    while left > 0 {
-        // Two large sorts run at a time.
-        let count = (router.budgets.sorts / 2 / size_of::<Leaf>()).min(usize::try_from(left).unwrap_or(usize::MAX));
-        let memory = router.streams.sort(count * size_of::<Leaf>()).await;
-        let mut lowest = Lowest::new(count, after);
-        leaves::survey(keys, first_page, |leaf| lowest.offer(leaf)).await?.check(totals)?;
-        let sorted = tokio::task::spawn_blocking(move || (lowest.into_sorted(), memory));
-        let (sorted, _memory) = sorted.await.expect("a panic terminates the process");
-        for part in sorted.chunks(LEAVES_PER_PART) {
-            let frame = output.frame().await;
-            part.iter().for_each(|leaf| tree.add(&mut output.writer, leaf.key(), leaf.page));
-            output.send(frame).await?;
-        }
-        (left, after) = (left - count as u64, sorted.last().copied());
-    }
-    Ok(())
-}

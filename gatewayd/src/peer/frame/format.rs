@@ -129,6 +129,7 @@ fn replies() -> Vec<(Reply, &'static str)> {
         (Reply::Members(Ok(vec![job])), "04 00 01 00 04 016e 0161 0177 05 06"),
         (Reply::Members(Err(MembersError::new(MembersErrorKind::NotFound, "m", "r"))), "04 01 01 016d 0172"),
         (Reply::Drained, "05"),
+        (Reply::Alarm, "0a"),
         (Reply::Index(Ok(9)), "06 00 09"),
         (Reply::Index(Err(ConsensusError::NoQuorum)), "06 01 02"),
     ]

@@ -220,6 +220,7 @@ impl Reply {
             Reply::Transferred(_) => Reply::Transferred(Err(ConsensusError::Uncertain)),
             Reply::Clock(us) => Reply::Clock(*us),
             Reply::Drained => Reply::Drained,
+            Reply::Alarm => Reply::Alarm,
             Reply::LocalQuery(_) => Reply::LocalQuery(Err(ConsensusError::NotReady)),
             Reply::Chain(_) => Reply::Chain(Err(ChainError::Overloaded)),
             Reply::Chains(_) => Reply::Chains(Vec::new()),

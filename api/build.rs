@@ -90,7 +90,8 @@ fn compile_native() -> Result<(), Box<dyn Error>> {
     for field in [".mareedb.v1.Rights.etcd_read", ".mareedb.v1.Rights.etcd_write"] {
         builder = builder.field_attribute(field, r#"#[serde(skip_serializing_if = "Vec::is_empty")]"#);
     }
-    builder = builder.field_attribute(".mareedb.v1.Policy.etcd", r#"#[serde(skip_serializing_if = "Option::is_none")]"#);
+    builder =
+        builder.field_attribute(".mareedb.v1.Policy.etcd", r#"#[serde(skip_serializing_if = "Option::is_none")]"#);
     // Over REST, the timeout is a query parameter.
     builder = builder.field_attribute(".mareedb.v1.AuthChange.timeout_ms", "#[schemars(skip)]");
     // prost omits these traits if a message has a list of messages. The status types of release 0.1.0 have them.

@@ -1,7 +1,7 @@
 //! Applies a change to the auth policy, as a pure function.
 
-use super::{Policy, etcd_accounts};
 use super::password::salt_of;
+use super::{Policy, etcd_accounts};
 use crate::text::sanitize;
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode, v1};

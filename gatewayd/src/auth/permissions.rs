@@ -392,7 +392,8 @@ impl Grant {
     /// Removes the privileges over the cluster that `outsider` lacks. On the etcd port, the others concern only the
     /// etcd keys and accounts (ACCESS-11).
     pub(super) fn confined_to(mut self, outsider: &Grant) -> Grant {
-        self.privileges.retain(|it| !matches!(it, Power::Monitor | Power::Operator) || outsider.privileges.contains(it));
+        self.privileges
+            .retain(|it| !matches!(it, Power::Monitor | Power::Operator) || outsider.privileges.contains(it));
         self
     }
 

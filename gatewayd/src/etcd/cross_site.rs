@@ -39,7 +39,11 @@ impl EtcdApi {
             screened => screened.err(),
         };
         if let (Target::Call(_, call), Some(origin)) = (target, origin)
-            && self.router.access.policy(ReadConsistency::Local).is_some_and(|it| it.for_caller(caller).mode != AuthMode::Off)
+            && self
+                .router
+                .access
+                .policy(ReadConsistency::Local)
+                .is_some_and(|it| it.for_caller(caller).mode != AuthMode::Off)
         {
             if request.method() == Method::OPTIONS {
                 let mut response = rest::preflight_response(Some(HeaderValue::from_static(ALLOWED_HEADERS)));

@@ -60,7 +60,8 @@ impl<'a> Exchange<'a> {
     pub(super) fn decoder(&self, request: &mut Request) -> Decoder {
         let encoding = Encoding::take(request.headers_mut());
         let router = &self.api.router;
-        Decoder::new(self.format, self.call.method, encoding, router.body_bytes_max()).within_budget(router.budgets.requests)
+        Decoder::new(self.format, self.call.method, encoding, router.body_bytes_max())
+            .within_budget(router.budgets.requests)
     }
 
     /// Checks that the node has a leader if the client requires one, and that the caller may use the operation. A call

@@ -440,7 +440,9 @@ impl Router {
         self.access.rejections[usize::from(error.code == ErrorCode::PermissionDenied)].fetch_add(1, Ordering::Relaxed);
         // Do not log an unknown user name, because it may be a password typed into the wrong field.
         let policy = self.access.policy(ReadConsistency::Local);
-        let claimed = caller.claimed_user().filter(|name| policy.is_some_and(|policy| policy.for_caller(caller).user(name).is_some()));
+        let claimed = caller
+            .claimed_user()
+            .filter(|name| policy.is_some_and(|policy| policy.for_caller(caller).user(name).is_some()));
         self.audit.request_rejected(caller, claimed.unwrap_or(user), call, &error);
         error
     }

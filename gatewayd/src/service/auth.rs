@@ -47,7 +47,11 @@ fn all_users(policy: &mut v1::Policy) -> impl Iterator<Item = &mut v1::User> {
 }
 
 /// Applies an edit to the part of the policy against which its caller is checked (ACCESS-11).
-fn edited<E: From<ApiError>>(before: &Policy, caller: &Caller, edit: PolicyEdit<'_, E>) -> Result<(v1::Policy, String), E> {
+fn edited<E: From<ApiError>>(
+    before: &Policy,
+    caller: &Caller,
+    edit: PolicyEdit<'_, E>,
+) -> Result<(v1::Policy, String), E> {
     let own = before.for_caller(caller);
     let (next, description) = edit(&own.document)?;
     if own.is_etcd_accounts {
@@ -121,7 +125,12 @@ impl AuthService {
     }
 
     /// Returns the password hash that a change would replace, or an empty string if there is none.
-    async fn replaced_hash(&self, caller: &Caller, change: &v1::AuthChange, deadline: Instant) -> Result<String, ApiError> {
+    async fn replaced_hash(
+        &self,
+        caller: &Caller,
+        change: &v1::AuthChange,
+        deadline: Instant,
+    ) -> Result<String, ApiError> {
         let Some(v1::UserChange { name, password: Some(_), .. }) = &change.change_user else {
             return Ok(String::new());
         };
@@ -131,7 +140,12 @@ impl AuthService {
 
     /// Generates and hashes the secrets of a change. Also returns the new token, which is empty if the change adds
     /// none.
-    async fn secrets(&self, change: &mut v1::AuthChange, stored_hash: &str, password_bytes: RangeInclusive<usize>) -> Result<(Secrets, String), ApiError> {
+    async fn secrets(
+        &self,
+        change: &mut v1::AuthChange,
+        stored_hash: &str,
+        password_bytes: RangeInclusive<usize>,
+    ) -> Result<(Secrets, String), ApiError> {
         let mut secrets = Secrets::default();
         let user = change.add_user.as_mut().or(change.change_user.as_mut());
         secrets.password_hash = match user.and_then(|user| user.password.take()) {
@@ -238,8 +252,8 @@ impl AuthService {
         }
     }
 
-    /// Checks that all members have the policy with this number. ACCESS-2: without TLS, a member asks the leader for the
-    /// policy only once it has seen an account.
+    /// Checks that all members have the policy with this number. ACCESS-2: without TLS, a member asks the leader for
+    /// the policy only once it has seen an account.
     async fn require_all_members(&self, number: u64, deadline: Instant) -> Result<(), ApiError> {
         if self.router.is_bft() || self.router.config.tls.mode == TlsMode::Required {
             return Ok(());
@@ -417,7 +431,8 @@ impl AuthService {
         };
         Ok(protects_keys(&backup_policy.document)
             && (backup_policy.mode != current.mode
-                || etcd_accounts::are_enabled(&backup_policy.document) != etcd_accounts::are_enabled(&current.document)
+                || etcd_accounts::are_enabled(&backup_policy.document)
+                    != etcd_accounts::are_enabled(&current.document)
                 || backup_policy.document.roles != current.document.roles
                 || users(&backup_policy) != users(&current)))
     }
@@ -453,8 +468,10 @@ impl AuthService {
         }
         let current = Policy::decode(self.router.newest_policy(deadline).await?);
         if protects_keys(&current.document) {
-            let opens_etcd_keys = etcd_accounts::are_enabled(&backup_policy) && !etcd_accounts::are_enabled(&current.document);
-            let would_open = (mode_of(&backup_policy) == AuthMode::Closed || opens_etcd_keys) && current.mode != AuthMode::Closed;
+            let opens_etcd_keys =
+                etcd_accounts::are_enabled(&backup_policy) && !etcd_accounts::are_enabled(&current.document);
+            let would_open =
+                (mode_of(&backup_policy) == AuthMode::Closed || opens_etcd_keys) && current.mode != AuthMode::Closed;
             let reason = "the backup is from a cluster that requires authentication, but this cluster has its own users \
                  and allows anonymous access";
             return if would_open {

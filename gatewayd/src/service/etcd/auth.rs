@@ -82,8 +82,8 @@ impl EtcdService {
         Ok(pb::AuthenticateResponse { header: self.auth_header(deadline).await?, token })
     }
 
-    /// Enables the etcd accounts. If the port uses the cluster's users, it succeeds if anonymous clients already have no
-    /// access to etcd keys. ACCESS-10: their mode is never changed here, because it also applies to native clients.
+    /// Enables the etcd accounts. If the port uses the cluster's users, it succeeds if anonymous clients already have
+    /// no access to etcd keys. ACCESS-10: their mode is never changed here, because it also applies to native clients.
     pub(crate) async fn auth_enable(
         &self,
         caller: &Caller,

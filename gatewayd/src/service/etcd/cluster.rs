@@ -111,7 +111,10 @@ impl EtcdService {
             view => view,
         };
         let view = view.filter(|view| !view.members.is_empty()).ok_or(EtcdError::NoLeader)?;
-        Ok(pb::MemberListResponse { header: self.header(Revision(0)), members: self.members(caller, &view, has_permission) })
+        Ok(pb::MemberListResponse {
+            header: self.header(Revision(0)),
+            members: self.members(caller, &view, has_permission),
+        })
     }
 
     /// Lists the members, followed by those that have not been started. As in etcd, these have no name.

@@ -105,7 +105,8 @@ impl EtcdService {
         let action = MembersAction::Expect { addr: addr.into(), is_learner: request.is_learner };
         let jobs = self.cluster.change_members(caller, action, deadline).await.map_err(explain)?.jobs;
         let reserved = jobs.iter().find(|job| job.addr == addr).map(|job| NodeId(job.node_id));
-        let added = |view: &ClusterView| reserved.or_else(|| node_at(view, addr)).filter(|id| peer_addr(view, *id).is_some());
+        let added =
+            |view: &ClusterView| reserved.or_else(|| node_at(view, addr)).filter(|id| peer_addr(view, *id).is_some());
         let unfinished = "the member was added, but this node does not list it yet; see maree-db-cli cluster jobs";
         let view = self.await_view(|view| added(view).is_some(), unfinished, deadline).await?;
         let (members, id) = (self.members(caller, &view, true), added(&view).map(|id| self.member_id(id)));
@@ -123,7 +124,8 @@ impl EtcdService {
         let mut view = self.recent_view(deadline).await?;
         if let Some(addr) = self.unstarted_with_id(&view, request.id).map(|(_, it)| it.addr.clone()) {
             let cancelled = self.cluster.change_members(caller, MembersAction::Cancel { name: addr }, deadline).await;
-            let is_settled = |view: &ClusterView| view.has_metadata && self.unstarted_with_id(view, request.id).is_none();
+            let is_settled =
+                |view: &ClusterView| view.has_metadata && self.unstarted_with_id(view, request.id).is_none();
             let unfinished = "the member was removed, but this node does not show that yet";
             let settled = self.await_view(is_settled, unfinished, deadline).await;
             view = settled.map_err(|late| cancelled.err().map_or(late, explain))?;

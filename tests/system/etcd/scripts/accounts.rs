@@ -21,7 +21,8 @@ fn enable(anonymous: &Etcdctl) -> Etcdctl {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcdctl_alone_protects_the_etcd_keys_of_a_new_cluster() {
-    let (testbed, dir) = (serving_etcd(test_cluster(3, "").protected_by(Protection::Open)).await, tempfile::tempdir().unwrap());
+    let (testbed, dir) =
+        (serving_etcd(test_cluster(3, "").protected_by(Protection::Open)).await, tempfile::tempdir().unwrap());
     let (node, nodes) = (&testbed.cluster.nodes[0], &testbed.cluster.nodes);
     let Some(anonymous) = Etcdctl::new(node) else { return };
     let root = enable(&anonymous);

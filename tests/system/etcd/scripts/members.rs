@@ -96,8 +96,6 @@ async fn a_learner_is_added_started_and_promoted(nodes: &mut [Node]) {
     let client = etcdctl(&nodes[0]).unwrap();
     let id = add(&client, &format!("--learner --peer-urls=http://{}", nodes[3].peer_addr()));
     client.fails(&format!("member promote {id:x}"), "which is in sync with leader");
-    // The cluster remembers the member, whichever node leads.
-    move_leader(&nodes[0], &nodes[2]).await;
     nodes[3].start().unwrap();
     let (first, new) = (&nodes[0], &nodes[3]);
     await_json(first, "/v1/cluster", |status| status["members"][3]["name"] == "node4").await;

@@ -229,31 +229,28 @@ impl RequestHandler<'_> {
         let in_progress = metadata
             .current_nodes()
             .filter(|(id, record)| record.state != NodeState::Member || self.is_settling(**id, metadata, observed));
-        let started = in_progress
-            .map(|(id, record)| Job {
-                kind: match record.state {
-                    NodeState::Leaving => JobKind::Remove,
-                    _ => JobKind::Add,
-                },
-                node: id.0,
-                name: record.info.name.clone(),
-                addr: record.info.addr.clone(),
-                waits_for: match self.coordinator.waits_for.as_str() {
-                    "" if record.state == NodeState::Leaving && voters.contains(id) && !lagging.is_empty() => {
-                        lagging.clone()
-                    }
-                    "" if record.state == NodeState::Leaving && metadata.replicas_on(*id) > 0 => to_move(*id),
-                    "" if record.state == NodeState::Joining => {
-                        space_shortage(id, progress(*id)).unwrap_or_else(|| {
-                            let is_sealing = self.groups.common().any(|it| self.tamperlock.is_sealing(it.group()));
-                            if is_sealing { "a seal to confirm the node's replica".into() } else { String::new() }
-                        })
-                    }
-                    other => other.to_owned(),
-                },
-                done_bytes: progress(*id).0.min(progress(*id).1),
-                total_bytes: progress(*id).1,
-            });
+        let started = in_progress.map(|(id, record)| Job {
+            kind: match record.state {
+                NodeState::Leaving => JobKind::Remove,
+                _ => JobKind::Add,
+            },
+            node: id.0,
+            name: record.info.name.clone(),
+            addr: record.info.addr.clone(),
+            waits_for: match self.coordinator.waits_for.as_str() {
+                "" if record.state == NodeState::Leaving && voters.contains(id) && !lagging.is_empty() => {
+                    lagging.clone()
+                }
+                "" if record.state == NodeState::Leaving && metadata.replicas_on(*id) > 0 => to_move(*id),
+                "" if record.state == NodeState::Joining => space_shortage(id, progress(*id)).unwrap_or_else(|| {
+                    let is_sealing = self.groups.common().any(|it| self.tamperlock.is_sealing(it.group()));
+                    if is_sealing { "a seal to confirm the node's replica".into() } else { String::new() }
+                }),
+                other => other.to_owned(),
+            },
+            done_bytes: progress(*id).0.min(progress(*id).1),
+            total_bytes: progress(*id).1,
+        });
         let mut jobs: Vec<Job> = announcements::jobs(metadata).chain(started).collect();
         if metadata.cluster.level < metadata.cluster.next_level {
             jobs.push(Job {

@@ -54,10 +54,15 @@ impl Branches<'_> {
     }
 
     /// Writes all leaves to the file in one pass over the keys.
-    async fn write_runs(&mut self, file: OwnedMutexGuard<File>, capacity: usize) -> Result<io::Result<Sorting>, EtcdError> {
+    async fn write_runs(
+        &mut self,
+        file: OwnedMutexGuard<File>,
+        capacity: usize,
+    ) -> Result<io::Result<Sorting>, EtcdError> {
         tracing::info!(keys = self.totals.keys, "sorting an etcd snapshot on disk");
         let memory = self.output.router.streams.sort(capacity * size_of::<Leaf>()).await;
-        let (mut sorting, mut survey) = ((DiskSort::new(file, capacity), memory), Survey::new(self.keys, self.first_page));
+        let (mut sorting, mut survey) =
+            ((DiskSort::new(file, capacity), memory), Survey::new(self.keys, self.first_page));
         while survey.advance(|leaf| sorting.0.push(leaf)).await? {
             sorting = match offload(sorting, DiskSort::spill).await {
                 Ok((sorting, ())) => sorting,
@@ -70,7 +75,10 @@ impl Branches<'_> {
 
     async fn send_merged(&mut self, mut sorting: Sorting) -> Result<(), EtcdError> {
         let unreadable = |error: io::Error| {
-            EtcdError::Other(Code::Unavailable, format!("cannot read the node's temporary file: {error}; save it again"))
+            EtcdError::Other(
+                Code::Unavailable,
+                format!("cannot read the node's temporary file: {error}; save it again"),
+            )
         };
         loop {
             let part: Vec<Leaf>;

@@ -159,4 +159,3 @@ async fn send_leaves(keys: &ReplicaKeys, expected: Totals, output: &mut Output) 
     }
     totals.check(expected)
 }
-

@@ -194,7 +194,8 @@ fn revoke_permission(policy: &v1::Policy, role: &str, key: &[u8], range_end: &[u
 
 /// Requires credentials, provided that somebody can still manage the users. etcdctl recognizes these messages.
 fn enable(policy: &v1::Policy) -> Edited {
-    let missing = |what: &str| EtcdError::Other(Code::FailedPrecondition, format!("etcdserver: root user does not {what}"));
+    let missing =
+        |what: &str| EtcdError::Other(Code::FailedPrecondition, format!("etcdserver: root user does not {what}"));
     if !user_rights(policy, ROOT).map_err(|_| missing("exist"))?.roles.iter().any(|role| role == ROOT) {
         return Err(missing("have root role"));
     }
@@ -234,7 +235,9 @@ impl Edit {
             Edit::GrantPermission { role, permission } => grant_permission(policy, role, permission),
             Edit::RevokePermission { role, key, range_end } => revoke_permission(policy, role, key, range_end),
             Edit::Enable => enable(policy),
-            Edit::Disable => Ok((v1::Policy { mode: AuthMode::Off.into(), ..policy.clone() }, "disable authentication".into())),
+            Edit::Disable => {
+                Ok((v1::Policy { mode: AuthMode::Off.into(), ..policy.clone() }, "disable authentication".into()))
+            }
         }
     }
 }

@@ -42,11 +42,22 @@ impl EtcdService {
     }
 
     /// Enables or disables the etcd accounts.
-    pub(super) async fn switch_accounts(&self, caller: &Caller, is_on: bool, deadline: Instant) -> Result<Header, EtcdError> {
+    pub(super) async fn switch_accounts(
+        &self,
+        caller: &Caller,
+        is_on: bool,
+        deadline: Instant,
+    ) -> Result<Header, EtcdError> {
         self.edit_users(caller, if is_on { Edit::Enable } else { Edit::Disable }, Secrets::default(), deadline).await
     }
 
-    async fn hash_password(&self, caller: &Caller, name: &str, password: String, deadline: Instant) -> Result<Secrets, EtcdError> {
+    async fn hash_password(
+        &self,
+        caller: &Caller,
+        name: &str,
+        password: String,
+        deadline: Instant,
+    ) -> Result<Secrets, EtcdError> {
         let user = v1::UserChange { name: name.into(), password: Some(password), ..Default::default() };
         let mut change = v1::AuthChange { change_user: Some(user), ..Default::default() };
         Ok(self.auth.prepare_secrets(caller, &mut change, deadline).await?.0)

@@ -30,6 +30,7 @@ mod status;
 mod status_page;
 pub mod testing;
 mod topology;
+pub mod two_phase;
 pub mod wire;
 pub mod world;
 

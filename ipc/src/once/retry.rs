@@ -30,6 +30,8 @@ pub enum Attempt {
     WrongPartition,
     /// The group has not reached the write's format level. It may or may not have recorded that.
     LevelPending,
+    /// The group has recorded that a transaction holds one of the keys, which decides all attempts with this number.
+    Blocked,
 }
 
 /// What is known about a write that has failed.
@@ -58,6 +60,7 @@ impl Attempt {
         match outcome {
             Outcome::SessionUnknown => Some(Attempt::SessionUnknown),
             Outcome::WrongEpoch { .. } => Some(Attempt::WrongPartition),
+            Outcome::Blocked { .. } => Some(Attempt::Blocked),
             Outcome::Unsupported if needs_level => Some(Attempt::LevelPending),
             _ => None,
         }
@@ -99,7 +102,7 @@ impl<R> WriteState<R> {
             (state, Attempt::NotProposed) => Ok(state),
             // A rejection does not rule out that an earlier attempt takes effect.
             (state, Attempt::Rejected) => Err(state.failure()),
-            (Unnumbered, _) | (_, Attempt::WrongPartition) => Ok(Unnumbered),
+            (Unnumbered, _) | (_, Attempt::WrongPartition | Attempt::Blocked) => Ok(Unnumbered),
             (NotProposed(request) | Uncertain(request), Attempt::Unanswered) => Ok(Uncertain(request)),
             (NotProposed(_), Attempt::SessionUnknown | Attempt::LevelPending) => Ok(Unnumbered),
             (Uncertain(_), Attempt::SessionUnknown) => Err(Failure::OutcomeUnknown),
@@ -122,6 +125,7 @@ mod tests {
             (Attempt::Rejected, Err(Failure::NotApplied), Err(Failure::OutcomeUnknown)),
             (Attempt::SessionUnknown, Ok(Unnumbered), Err(Failure::OutcomeUnknown)),
             (Attempt::WrongPartition, Ok(Unnumbered), Ok(Unnumbered)),
+            (Attempt::Blocked, Ok(Unnumbered), Ok(Unnumbered)),
             (Attempt::LevelPending, Ok(Unnumbered), Ok(Uncertain(7))),
         ] {
             let next = [NotProposed(7), Uncertain(7)].map(|state| state.after(attempt));

@@ -283,6 +283,7 @@ faults! {
     /// A recovered meta group reuses the ids of the changes that it has lost (REC-7).
     DropAcknowledgedEarly,
     EmptyEtcdServed,
+    LatestDeadlineUsed,
     LeasesEndWhileDisabled,
     LogUnlisted,
     LostIdsReused,
@@ -302,6 +303,7 @@ faults! {
     RangeEndUnchecked,
     ReadCheckedOnce,
     RebuildIgnored,
+    ReleaseAfterCommit,
     ReplacementKeepsRevision,
     ReplacementUnauthorized,
     RepliesUnbounded,
@@ -309,6 +311,7 @@ faults! {
     RestartMovesLeaders,
     ResultsUncounted,
     RestoreOmitsUsers,
+    RetryAfterCommit,
     RetryRenumbered,
     RouterReadsLicence,
     SavedLevelIgnored,

@@ -89,6 +89,18 @@ pub enum Order {
     Oldest,
 }
 
+impl Order {
+    /// Compares two items by their positions in a range.
+    pub fn compare(self, a: &Item, b: &Item) -> std::cmp::Ordering {
+        match self {
+            Order::Key => a.key.cmp(&b.key),
+            Order::KeyDescending => b.key.cmp(&a.key),
+            Order::Newest => b.mod_revision.cmp(&a.mod_revision).then_with(|| a.key.cmp(&b.key)),
+            Order::Oldest => a.create_revision.cmp(&b.create_revision).then_with(|| a.key.cmp(&b.key)),
+        }
+    }
+}
+
 /// One operation of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {

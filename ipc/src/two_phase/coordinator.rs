@@ -1,0 +1,323 @@
+//! The states of one attempt: holding the parts, storing a large result in the home, and committing.
+
+use super::merge::{Merged, MergedBranch};
+use super::plan::{self, Part, Partition, Progress};
+use super::{Acquisition, End, Proposal, Retry, Step, Transaction, pause_after};
+use crate::once::Failure;
+use crate::wire::stable::command::{Command, Op, OpResult, Outcome, SessionRef, Txn, TxnResult};
+use crate::wire::stable::two_phase::{
+    COMMIT_RESULT_BYTES_MAX, Commit, HOLD_MS, Hold, PARTICIPANTS_MAX, PENDING, TxnId,
+};
+use crate::wire::{GroupId, META_GROUP, RandomId, encode};
+use mareedb_planted::planted;
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+/// How often an attempt repeats a blocked hold while it has others. After that it releases those, so that a hold that
+/// waits for its deadline does not spread to more keys.
+const WAITS_MAX: u32 = 8;
+/// The origin of a command until [`Proposal::encode`] replaces it.
+const UNNUMBERED: SessionRef = SessionRef { session: RandomId(0), sequence: 0, low_water: 0 };
+
+/// One attempt of a transaction across partitions.
+#[derive(Debug)]
+pub struct Coordinator<'a> {
+    attempt: Attempt<'a>,
+    state: State,
+}
+
+/// What an attempt knows in all of its states.
+#[derive(Debug)]
+struct Attempt<'a> {
+    transaction: &'a Transaction,
+    id: TxnId,
+    acquisition: Acquisition,
+    /// The partitions that the transaction may use, in key order. All `usize` values refer to them.
+    partitions: Vec<Partition>,
+    home: usize,
+    /// The partitions that may have a hold of this attempt.
+    holders: BTreeSet<usize>,
+    progress: Progress,
+}
+
+#[derive(Debug)]
+enum State {
+    Holding(Box<Pass>),
+    /// The home is adding a result to its hold, because that is too large for this commit.
+    StoringResult(Box<Commit>, TxnResult),
+    /// The commit has been proposed.
+    Committing(TxnResult),
+    Ended,
+}
+
+/// One pass, which sends a hold to each participant. A take across a boundary needs a further pass.
+#[derive(Debug)]
+struct Pass {
+    parts: Vec<Part>,
+    unsent: VecDeque<usize>,
+    /// The number of holds in flight.
+    awaited: usize,
+    /// How often a hold was repeated.
+    waits: u32,
+    merged: Merged,
+    /// How the attempt ends once no hold is in flight, unless all of them succeed.
+    end: Option<End>,
+}
+
+impl<'a> Coordinator<'a> {
+    /// Starts an attempt with an `id` that was never used. `partitions` must come from one view, and include all that
+    /// overlap the transaction's [`extent`](super::extent). Their order and duplicates do not matter.
+    ///
+    /// # Panics
+    /// Panics if there are no partitions, or if the transaction has no keys.
+    pub fn start(
+        transaction: &'a Transaction,
+        id: TxnId,
+        mut partitions: Vec<Partition>,
+        acquisition: Acquisition,
+    ) -> (Coordinator<'a>, Step) {
+        partitions.sort_by(|a, b| a.range.start.cmp(&b.range.start));
+        partitions.dedup_by_key(|partition| partition.group);
+        if deletes_in_parts(&transaction.txn) {
+            // Its next batch continues in the other partitions.
+            partitions.truncate(PARTICIPANTS_MAX);
+        }
+        let (home, count) = (plan::position(&partitions, &plan::home_key(&transaction.txn)), partitions.len());
+        let (holders, progress) = (BTreeSet::new(), Progress::default());
+        let attempt = Attempt { transaction, id, acquisition, partitions, home, holders, progress };
+        let (state, step) =
+            if count > PARTICIPANTS_MAX { attempt.end(End::TooManyPartitions(count)) } else { attempt.start_pass() };
+        (Coordinator { attempt, state }, step)
+    }
+
+    /// Returns the partitions that the attempt may use, in key order.
+    pub fn partitions(&self) -> &[Partition] {
+        &self.attempt.partitions
+    }
+
+    /// Reports the outcome of the proposal for `group`, or that the driver has stopped resending it. Returns the next
+    /// step once all proposals of the last one have a result.
+    ///
+    /// # Panics
+    /// Panics if no proposal for that group is in flight.
+    pub fn on_result(&mut self, group: GroupId, result: Result<Outcome, Failure>) -> Option<Step> {
+        let attempt = &mut self.attempt;
+        let (state, step) = match std::mem::replace(&mut self.state, State::Ended) {
+            State::Holding(mut pass) => {
+                attempt.record(&mut pass, group, result);
+                if pass.awaited > 0 {
+                    self.state = State::Holding(pass);
+                    return None;
+                }
+                attempt.continue_pass(pass)
+            }
+            State::StoringResult(commit, stored) => match result {
+                Ok(Outcome::Held(_)) => propose_commit(commit, stored),
+                other => attempt.end(end_of_hold(group, other)),
+            },
+            State::Committing(pending) => attempt.on_decided(pending, result),
+            State::Ended => panic!("the attempt has no proposal in flight"),
+        };
+        self.state = state;
+        Some(step)
+    }
+}
+
+impl Attempt<'_> {
+    /// Ends an attempt that cannot commit.
+    fn end(&self, end: End) -> (State, Step) {
+        let release = self.holders.iter().map(|at| self.partitions[*at].group).collect();
+        (State::Ended, Step::End { release, end })
+    }
+
+    /// Whether the attempt sends one hold at a time and waits for it. A further pass does not, because its keys are no
+    /// longer in order.
+    fn waits(&self) -> bool {
+        self.acquisition == Acquisition::InKeyOrder && self.progress.branch.is_none()
+    }
+
+    fn hold(&self, at: usize, part: &Part, result: Option<TxnResult>) -> Proposal {
+        let hold = Hold {
+            origin: UNNUMBERED,
+            id: self.id,
+            part: part.txn.clone(),
+            by: self.transaction.by.clone(),
+            idempotency: self.transaction.idempotency.clone().filter(|_| at == self.home),
+            result,
+            replaces: self.holders.contains(&at),
+            exclusive: part.is_exclusive,
+            waits: self.waits(),
+            is_expiry: self.transaction.is_expiry,
+        };
+        Proposal { group: self.partitions[at].group, command: Command::Hold(Box::new(hold)) }
+    }
+
+    fn start_pass(&self) -> (State, Step) {
+        let txn = &self.transaction.txn;
+        let parts = plan::divide(txn, &self.partitions, &self.progress);
+        // Replacing even an unchanged hold renews its deadline, so the number of takes does not have to fit into one.
+        let unsent = (0..parts.len()).filter(|at| self.holders.contains(at) || parts[*at].txn != Txn::default());
+        let (unsent, merged) = (unsent.collect(), Merged::new(txn, &self.progress));
+        self.send_holds(Box::new(Pass { parts, unsent, awaited: 0, waits: 0, merged, end: None }))
+    }
+
+    fn send_holds(&self, mut pass: Box<Pass>) -> (State, Step) {
+        pass.awaited = if self.waits() { 1 } else { pass.unsent.len() };
+        let Pass { parts, unsent, awaited, waits, .. } = &mut *pass;
+        let proposals: Vec<_> = unsent.drain(..*awaited).map(|at| self.hold(at, &parts[at], None)).collect();
+        assert!(!proposals.is_empty(), "a transaction across partitions has keys");
+        let delay = pause_after(*waits);
+        (State::Holding(pass), Step::Propose { delay, proposals })
+    }
+
+    /// Records the result of one hold.
+    fn record(&mut self, pass: &mut Pass, group: GroupId, result: Result<Outcome, Failure>) {
+        let at = self.partitions.iter().position(|it| it.group == group).expect("the group is a participant");
+        pass.awaited -= 1;
+        match result {
+            Ok(Outcome::Held(held)) => {
+                self.holders.insert(at);
+                pass.merged.add(&self.transaction.txn, group, &pass.parts[at], *held);
+                pass.waits = 0;
+            }
+            Ok(Outcome::Blocked { .. }) if self.waits() && !self.holders.is_empty() && pass.waits < WAITS_MAX => {
+                pass.unsent.push_front(at);
+                pass.waits += 1;
+            }
+            other => {
+                if other == Err(Failure::OutcomeUnknown) {
+                    self.holders.insert(at);
+                }
+                pass.end = pass.end.take().into_iter().chain([end_of_hold(group, other)]).max_by_key(precedence);
+            }
+        }
+    }
+
+    /// Takes the next step once no hold is in flight.
+    fn continue_pass(&mut self, mut pass: Box<Pass>) -> (State, Step) {
+        if let Some(end) = pass.end.take() {
+            return self.end(end);
+        }
+        if !pass.unsent.is_empty() {
+            return self.send_holds(pass);
+        }
+        let (earliest, latest) = pass.merged.deadlines;
+        if latest.unix_ms() - earliest.unix_ms() >= HOLD_MS {
+            // The holds did not exist at the same time, so not even a rejection is valid.
+            return self.end(End::Retry(Retry::Late));
+        }
+        let selected = *self.progress.branch.get_or_insert(usize::from(!pass.merged.succeeded));
+        let MergedBranch { mut results, mut writers, mut rejections, is_incomplete } =
+            std::mem::take(&mut pass.merged.branches[selected]);
+        if !rejections.is_empty() {
+            // A single partition checks its quota before it executes anything.
+            rejections.sort_by_key(|(group, outcome)| (*outcome != Outcome::QuotaExceeded, *group));
+            return self.end(End::Rejected(rejections));
+        }
+        if is_incomplete || !self.resolve_takes(selected, &mut results) {
+            return self.start_pass();
+        }
+        let result = self.result(selected, results);
+        writers.sort_unstable();
+        let others = self.holders.iter().filter(|at| **at != self.home);
+        let participants = [&self.home].into_iter().chain(others).map(|at| self.partitions[*at].group).collect();
+        let (id, succeeded, deadline) = (self.id, result.succeeded, earliest);
+        planted!(LatestDeadlineUsed => let deadline = latest);
+        let mut commit =
+            Box::new(Commit { origin: UNNUMBERED, id, succeeded, participants, writers, deadline, result: None });
+        if self.transaction.idempotency.is_some() {
+            if encode(&result).len() > COMMIT_RESULT_BYTES_MAX {
+                let proposals = vec![self.hold(self.home, &Part::default(), Some(result.clone()))];
+                return (State::StoringResult(commit, result), Step::Propose { delay: Duration::ZERO, proposals });
+            }
+            commit.result = Some(result.clone());
+        }
+        propose_commit(commit, result)
+    }
+
+    /// Records what the takes across a boundary find, up to the first one that changes the parts. Returns whether none
+    /// has.
+    fn resolve_takes(&mut self, branch: usize, results: &mut [Option<OpResult>]) -> bool {
+        for (index, op) in plan::branches(&self.transaction.txn)[branch].iter().enumerate() {
+            if let (Op::Take(_), Some(OpResult::Range { items, more })) = (op, &mut results[index]) {
+                let item = items.pop();
+                let is_empty = item.is_none() && !*more;
+                if is_empty || item.is_some() {
+                    self.progress.taken.insert(index, item);
+                }
+                if !is_empty {
+                    return false;
+                }
+            }
+        }
+        true
+    }
+
+    /// Returns the client's result, whose revision is still pending.
+    fn result(&self, branch: usize, merged: Vec<Option<OpResult>>) -> TxnResult {
+        let covered_end = &self.partitions[self.partitions.len() - 1].range.end;
+        let ops = plan::branches(&self.transaction.txn)[branch].iter().enumerate();
+        let results = ops.zip(merged).map(|((index, op), result)| match (op, result) {
+            (Op::Take(take), _) if let Some(item) = self.progress.taken.get(&index) => {
+                let moved_to = item.as_ref().and_then(|item| plan::destination(take, item));
+                OpResult::Take { item: item.clone(), moved_to }
+            }
+            (Op::DeleteRange { end, in_parts: true, .. }, Some(OpResult::DeleteRange { deleted, next: None })) => {
+                let continues = !covered_end.is_empty() && (end.is_empty() || covered_end < end);
+                OpResult::DeleteRange { deleted, next: continues.then(|| covered_end.clone()) }
+            }
+            (_, result) => result.expect("each operation is in at least one part"),
+        });
+        TxnResult { succeeded: branch == 0, revision: PENDING, results: results.collect() }
+    }
+
+    fn on_decided(&self, mut pending: TxnResult, result: Result<Outcome, Failure>) -> (State, Step) {
+        let end = match result {
+            Ok(Outcome::Committed { revision }) => {
+                pending.resolve(revision);
+                End::Done(pending)
+            }
+            Ok(Outcome::Aborted) => return self.end(End::Retry(Retry::Late)),
+            Ok(invalid @ Outcome::Invalid { .. }) => return self.end(End::Rejected(vec![(META_GROUP, invalid)])),
+            Ok(Outcome::Unsupported) => return self.end(End::Retry(Retry::Outdated)),
+            Err(Failure::NotApplied) => return self.end(End::Retry(Retry::Unanswered(META_GROUP))),
+            Ok(_) | Err(Failure::OutcomeUnknown) => End::Unknown,
+        };
+        planted!(ReleaseAfterCommit => return self.end(end));
+        planted!(RetryAfterCommit if end == End::Unknown => let end = End::Retry(Retry::Late));
+        // TXN-10: only the decision or the deadline may end the holds now.
+        (State::Ended, Step::End { release: Vec::new(), end })
+    }
+}
+
+fn propose_commit(commit: Box<Commit>, pending: TxnResult) -> (State, Step) {
+    let proposals = vec![Proposal { group: META_GROUP, command: Command::Commit(commit) }];
+    (State::Committing(pending), Step::Propose { delay: Duration::ZERO, proposals })
+}
+
+fn deletes_in_parts(txn: &Txn) -> bool {
+    matches!((&txn.compare[..], &txn.success[..], &txn.failure[..]), ([], [Op::DeleteRange { in_parts: true, .. }], []))
+}
+
+/// Returns how an attempt ends if one of its holds fails with `result`.
+fn end_of_hold(group: GroupId, result: Result<Outcome, Failure>) -> End {
+    match result {
+        Ok(Outcome::Done(stored)) => End::Done(stored),
+        Ok(Outcome::Blocked { key }) => End::Retry(Retry::Blocked(key)),
+        Ok(Outcome::WrongEpoch { .. } | Outcome::Unsupported) => End::Retry(Retry::Outdated),
+        Ok(Outcome::Aborted) => End::Retry(Retry::Late),
+        Ok(Outcome::SessionUnknown) | Err(_) => End::Retry(Retry::Unanswered(group)),
+        Ok(rejection) => End::Rejected(vec![(group, rejection)]),
+    }
+}
+
+/// Ranks the reasons for which the holds of one pass have failed. The home's stored result overrides all others.
+fn precedence(end: &End) -> u8 {
+    match end {
+        End::Done(_) => 4,
+        End::Retry(Retry::Blocked(_)) => 0,
+        End::Retry(Retry::Outdated | Retry::Late) => 1,
+        End::Retry(Retry::Unanswered(_)) => 2,
+        End::Rejected(_) | End::TooManyPartitions(_) | End::Unknown => 3,
+    }
+}

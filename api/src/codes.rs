@@ -38,7 +38,7 @@ pub enum ErrorCode {
     Unauthenticated,
     /// The user does not have the required permission. The request was not executed.
     PermissionDenied,
-    /// The keys of a transaction span more than one partition. The transaction was not executed.
+    /// The request spans too many partitions, or several before the upgrade is finalized. It was not executed.
     TxnSpansPartitions,
 }
 
@@ -172,8 +172,8 @@ impl ErrorCode {
             ErrorCode::Overloaded => "The request was not executed. Retry after a short delay.",
             ErrorCode::QuotaExceeded => "Delete keys, or raise storage.quota_bytes.",
             ErrorCode::TxnSpansPartitions => {
-                "Keep keys that change together under a prefix that lies within one partition, or send one \
-                 transaction per partition. Run maree-db-cli partition list to see the boundaries."
+                "Divide a transaction that spans more than 64 partitions. To span any boundary, first finish an \
+                 upgrade with maree-db-cli cluster finalize."
             }
             ErrorCode::Forbidden => "Add the site to server.origins if its pages are meant to use this database.",
             ErrorCode::Unsupported => "This version does not support the request. See docs/limitations.md.",

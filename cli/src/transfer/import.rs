@@ -99,8 +99,9 @@ async fn probe(client: &Client, entry: &Entry) -> Result<(), mareedb_client::Err
 /// The lower and the higher one of an entry's key and its `on_expiry` key, and the entry's line.
 type Span = (Bytes, Bytes, u64);
 
-/// Returns the line of an entry whose `on_expiry` writes to another partition, if there is one. Listing the boundaries
-/// needs a privilege, so this probes the extent of the sorted spans, and halves those that cross a boundary.
+/// Returns the line of an entry whose `on_expiry` writes to another partition, if the cluster rejects that, as it does
+/// before its upgrade is finalized. Listing the boundaries needs a privilege, so this probes the extent of the sorted
+/// spans, and halves those that cross a boundary.
 async fn find_crossing(client: &Client, spans: &[Span]) -> Result<Option<u64>, mareedb_client::Error> {
     let mut pending = vec![spans];
     while let Some(part) = pending.pop() {
@@ -437,7 +438,8 @@ impl Import {
             }
         }
         if let Some(line) = Box::pin(find_crossing(client, &spans)).await.map_err(Failure::rerunnable)? {
-            return Err(validation_error((line, "on_expiry must write to the same partition as the key".into())));
+            let reason = "on_expiry must write to the same partition as the key until the upgrade is finalized";
+            return Err(validation_error((line, reason.into())));
         }
         drop(spans);
         let done = Tally { line: 1, ..Tally::default() };

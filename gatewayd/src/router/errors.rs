@@ -56,7 +56,7 @@ pub(crate) fn consensus_error(error: ConsensusError) -> AttemptError {
 pub(super) fn read_error(error: ReadError, stale: bool) -> AttemptError {
     let message = error.to_string();
     match error {
-        ReadError::NoReplica(_) | ReadError::NotApplied | ReadError::WrongEpoch { .. } => {
+        ReadError::NoReplica(_) | ReadError::NotApplied | ReadError::WrongEpoch { .. } | ReadError::Held => {
             AttemptError::NotProposed(ErrorCode::NotReady, message)
         }
         ReadError::Compacted { oldest } => {

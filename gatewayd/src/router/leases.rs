@@ -232,8 +232,8 @@ impl Router {
     /// Returns the items of a lease that match `is_wanted`, without their values. Each partition is read until it has
     /// yielded `limit` items. `deadline` is called for each page.
     ///
-    /// PART-9: only partitions that may have keys of the lease, and whose range `matters`, are read. An expiry changes
-    /// no key outside its own partition.
+    /// PART-9: only partitions that may have keys of the lease are read, and only if the keys that their expiry may
+    /// change pass `matters`. Once an `on_expiry` put may write to another partition, those are all keys.
     pub(crate) async fn lease_items(
         &self,
         lease: u64,
@@ -244,7 +244,8 @@ impl Router {
         deadline: impl Fn() -> Instant,
     ) -> Result<Vec<Item>, ApiError> {
         let read = |partition: PartitionRef| {
-            let matters = matters(Keys::Range(&partition.range.start, &partition.range.end));
+            let own = Keys::Range(&partition.range.start, &partition.range.end);
+            let matters = matters(if self.allows_spanning() { Keys::ALL } else { own });
             let items = self.lease_items_in(partition, lease, &is_wanted, limit, fresh, &deadline);
             async move { if matters { items.await } else { Ok(Vec::new()) } }
         };

@@ -9,6 +9,7 @@ mod elections;
 pub(crate) mod errors;
 mod etcd;
 mod etcd_limits;
+mod expiry_across;
 mod format_level;
 mod leader;
 pub(crate) mod leases;
@@ -26,6 +27,7 @@ mod stale_snapshot;
 mod staleness;
 mod tickets;
 pub(crate) mod trace;
+mod two_phase;
 mod write;
 
 pub(crate) use authorize::{Authorized, KeyRequest, ReadKey};
@@ -39,6 +41,7 @@ pub(crate) use partitions::{PartitionRef, is_outdated, outdated};
 pub(crate) use scan::RangePage;
 pub use staleness::Freshness;
 pub(crate) use tickets::{Closed, TicketTime};
+pub(crate) use write::FINALIZE_TO_SPAN;
 
 use crate::daemons::Calls;
 use crate::limits::admission::{Admission, Kind, Slot};
@@ -128,6 +131,7 @@ pub struct Router {
     /// Whether the etcd key space is known to have been filled. It is maintained only with `etcd.await_data`.
     is_etcd_filled: std::sync::atomic::AtomicBool,
     tickets: tickets::Tickets,
+    retry_queues: two_phase::RetryQueues,
     pub(crate) checked_leases: crate::auth::CheckedLeases,
 }
 
@@ -215,6 +219,7 @@ impl Router {
             highest_seen: 0.into(),
             is_etcd_filled: false.into(),
             tickets: tickets::Tickets::default(),
+            retry_queues: two_phase::RetryQueues::default(),
             checked_leases: crate::auth::CheckedLeases::default(),
             config,
             metrics: crate::telemetry::metrics::Metrics::default(),

@@ -151,8 +151,7 @@ impl Router {
                 }
                 None => (deadline, deadline),
             };
-            let attempt =
-                self.try_read(&trace, key, Query::clone(query), freshness, revision_slot.is_some(), reader_until);
+            let attempt = self.try_read(&trace, key, query, freshness, revision_slot.is_some(), reader_until);
             let failure = match timeout_at(until, attempt).await {
                 Ok(Ok(mut response)) => {
                     query.confine(&mut response.items);
@@ -202,7 +201,7 @@ impl Router {
         &self,
         trace: &Trace<'_>,
         key: &[u8],
-        query: Query,
+        query: &Query,
         freshness: Freshness,
         awaits_revision: bool,
         deadline: Instant,
@@ -211,7 +210,7 @@ impl Router {
             return Err(AttemptError::Final(self.no_replica()));
         }
         let (partition, is_local) = self.group_of(key)?;
-        if super::scan::bounds(&query).is_some_and(|(start, end)| !partition.range.covers(start, end)) {
+        if super::scan::bounds(query).is_some_and(|(start, end)| !partition.range.covers(start, end)) {
             return Err(AttemptError::Final(super::outdated()));
         }
         let (group, epoch, revision) = (partition.group, partition.range.epoch, query.revision());
@@ -219,18 +218,21 @@ impl Router {
         let freshness = if is_local { freshness } else { Freshness::Linearizable };
         let awaits_revision = awaits_revision && is_local;
         trace.set_route(group, None);
-        let read = ReadRequest { group, epoch, min_index: 0, query };
+        let read = || ReadRequest { group, epoch, min_index: 0, query: query.clone() };
         // The reads at a revision are boxed, because they are rare and would dominate the size of every read's future.
         let result = match revision {
             Some(revision) if self.uses_tickets() => {
-                Box::pin(self.read_at_revision(trace, (read, revision), freshness, awaits_revision, deadline)).await?
+                Box::pin(self.read_at_revision(trace, (read(), revision), freshness, awaits_revision, deadline)).await?
             }
             _ => {
-                let result = self.read_replica(trace, read, freshness, awaits_revision, deadline).await?;
+                let result = self.read_replica(trace, read(), freshness, awaits_revision, deadline).await?;
                 if let (Ok(Err(ReadError::FutureRevision { newest })), Some(revision)) = (&result, revision) {
                     Box::pin(self.advance_for_read(group, *newest, revision, deadline)).await?;
                 }
-                result
+                match result {
+                    Ok(Err(ReadError::Held)) => Box::pin(self.read_held(trace, read(), deadline)).await?,
+                    result => result,
+                }
             }
         };
         match result {

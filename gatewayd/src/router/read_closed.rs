@@ -2,8 +2,8 @@
 
 use super::read::{APPLY_WAIT, RESPONSE_MARGIN, ReplicaResult, read_timeout};
 use super::trace::Trace;
-use super::{AttemptError, Freshness, Router};
-use mareedb_api::ErrorCode;
+use super::{AttemptError, Freshness, Router, TicketTime};
+use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::forwarded::{ReadError, ReadRequest, ReadResponse};
 use tokio::time::Instant;
@@ -63,6 +63,21 @@ impl Router {
             result if is_future(&result) => Ok(Ok(Err(ReadError::NotApplied))),
             result => Ok(result),
         }
+    }
+
+    /// TXN-6: reads keys that a transaction holds. It may have committed already, so they are read at a new ticket.
+    pub(super) async fn read_held(
+        &self,
+        trace: &Trace<'_>,
+        mut read: ReadRequest,
+        deadline: Instant,
+    ) -> Result<ReplicaResult, AttemptError> {
+        let ticket = self.take_ticket(TicketTime::Any, deadline).await.map_err(|error| {
+            let message = format!("a transaction across partitions holds the key, and {}", error.message);
+            AttemptError::Final(ApiError { message, ..error })
+        })?;
+        read.query.set_revision(ticket);
+        self.read_at_revision(trace, (read, ticket), Freshness::Linearizable, false, deadline).await
     }
 
     /// Reads from a replica that has applied `read.min_index`: this node's if it is up to date, or else the leader's.

@@ -9,7 +9,7 @@ use crate::auth::ReadConsistency;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{Op, OpResult, Txn, TxnResult};
+use mareedb_ipc::wire::stable::command::{Item, Op, OpResult, Txn, TxnResult};
 use mareedb_ipc::wire::stable::local_query::{Filter, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::stable::shared_lease::{Ending, LeaseStep, SharedLease};
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
@@ -27,6 +27,12 @@ fn adopted_by<'a>(partition: &PartitionRef, leases: impl Iterator<Item = &'a Sha
     // The first partition may have been split since it described the lease.
     let adopted = leases.filter(|lease| partition.range.start < lease.first_end || lease.adopters.iter().any(overlaps));
     adopted.map(|lease| lease.id).collect()
+}
+
+/// Returns the keys whose `on_expiry` puts write to other partitions, from the results of lease steps.
+fn keys_to_expire(results: Vec<TxnResult>) -> Vec<Item> {
+    let items = |result| if let OpResult::ExpiresElsewhere { items } = result { items } else { Vec::new() };
+    results.into_iter().flat_map(|result| result.results).flat_map(items).collect()
 }
 
 fn waits_for_partition(lease: u64, error: ApiError) -> ApiError {
@@ -49,7 +55,8 @@ impl Router {
         }
     }
 
-    /// PART-9: returns the sorted ranges in which a lease may have keys.
+    /// PART-9: returns the sorted ranges in which a lease may have keys. If `fresh` is linearizable, their partitions
+    /// have then applied the keys that acknowledged transactions have attached.
     pub(crate) async fn ranges_of_lease(
         &self,
         id: u64,
@@ -60,13 +67,17 @@ impl Router {
         if !self.uses_tickets() {
             return Ok(all);
         }
-        Ok(match self.shared_leases(LocalQueryKind::SharedLease { id }, fresh, deadline).await?.pop() {
+        let ranges = match self.shared_leases(LocalQueryKind::SharedLease { id }, fresh, deadline).await?.pop() {
             Some(lease) if lease.has_ended() => Vec::new(),
             Some(lease) => [(Bytes::new(), lease.first_end)].into_iter().chain(lease.adopters).collect(),
             None if fresh == ReadConsistency::Linearizable => Vec::new(),
             // This replica may not have applied the grant yet.
             None => all,
-        })
+        };
+        if fresh == ReadConsistency::Linearizable {
+            self.finish_transactions(&ranges, deadline).await?;
+        }
+        Ok(ranges)
     }
 
     async fn lease_step(
@@ -171,7 +182,15 @@ impl Router {
             }
             self.lease_step("", &partition, LeaseStep::Close { leases: adopted_by(&partition, open()) }, deadline).await
         };
-        self.for_each_partition(adopters.ranges(), deadline, close).await?;
+        loop {
+            // LEASE-8: the lease is closed everywhere before the first of its keys is deleted.
+            let results = self.for_each_partition(adopters.ranges(), deadline, close).await?;
+            let items = keys_to_expire(results);
+            if items.is_empty() {
+                break;
+            }
+            Box::pin(self.expire_across(items, ending, None, deadline)).await?;
+        }
         let end = |first: PartitionRef| async move {
             self.remove_keys(&first, leases.iter().map(|lease| lease.id).collect(), ending, None, deadline).await
         };
@@ -225,6 +244,9 @@ impl Router {
         loop {
             match self.lease_step(by, partition, step.clone(), deadline).await?.results.pop() {
                 Some(OpResult::LeasesEnded { more: true, .. } | OpResult::LeasesEndedAt { more: true, .. }) => {}
+                Some(OpResult::ExpiresElsewhere { items }) => {
+                    Box::pin(self.expire_across(items, ending, ended_at, deadline)).await?
+                }
                 Some(OpResult::LeasesEnded { .. }) => return Ok(Vec::new()),
                 Some(OpResult::LeasesEndedAt { leases, .. }) => return Ok(leases),
                 _ => return Err(unexpected_response()),
@@ -337,8 +359,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_on_expiry_put_into_another_partition_is_named_in_the_rejection() {
-        let (node, on_expiry) = (node_with_outage(), Some(Box::new(OnExpiry { key: "n".into(), value: None })));
+    async fn an_on_expiry_put_into_another_partition_is_rejected_until_the_upgrade_is_finalized() {
+        let (mut node, mut view) = (TestNode::new(Default::default()), split_view());
+        (view.level, view.saved_level) = (4, 4);
+        node.consensus_sends(&FromConsensus::View(Box::new(view)));
+        let on_expiry = Some(Box::new(OnExpiry { key: "n".into(), value: None }));
         let put = Op::PutExpiring { key: "a".into(), value: "v".into(), lifetime: KeyLifetime::Ttl(5_000), on_expiry };
         let error = node.router.write(Caller::internal(), "put", put.into(), None, None, later()).await.unwrap_err();
         assert!(error.code == ErrorCode::TxnSpansPartitions && error.message.contains("on_expiry"), "{error}");

@@ -172,6 +172,22 @@ impl Router {
         Ok(())
     }
 
+    /// TXN-6: makes the partitions of these ranges apply all acknowledged transactions, for a query that ignores holds.
+    /// Without the meta group it does nothing, so that the query is still served.
+    pub(super) async fn finish_transactions(
+        &self,
+        ranges: &[(Bytes, Bytes)],
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        if ranges.is_empty() || self.is_down(META_GROUP) {
+            return Ok(());
+        }
+        let ticket = self.take_ticket(TicketTime::Any, deadline).await?;
+        self.for_each_partition(ranges, deadline, |partition| self.close(partition.group, ticket, deadline))
+            .await
+            .map(drop)
+    }
+
     fn era_of(&self, group: GroupId) -> Option<u64> {
         Some(era(self.view()?.group(group)?.term))
     }

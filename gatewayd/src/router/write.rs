@@ -3,6 +3,7 @@
 use super::errors::{consensus_error, outcome_error};
 use super::outage::LeaderWait;
 use super::trace::Trace;
+use super::two_phase::pause;
 use super::{AttemptError, Authorized, FORWARD_TIMEOUT, Leader, PartitionRef, RETRY_DELAY, Router};
 use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::limits::pauses::ConnectedAt;
@@ -14,10 +15,12 @@ use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::MESSAGE_EXTRA_BYTES;
 use mareedb_ipc::once::{Attempt, Failure, Request, WriteState};
+use mareedb_ipc::two_phase::{Transaction, home_key, pause_after};
 use mareedb_ipc::wire::stable::command::{
     ClientSignature, Command, IdempotencyKey, Op, OpResult, Outcome, SessionRef, Txn, TxnResult, encode_command,
 };
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, Step};
+use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::{GroupId, decode};
 use mareedb_planted::planted;
 use parking_lot::Mutex;
@@ -25,6 +28,11 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
+
+/// The remedy for a request that spans partitions before the upgrade is finalized.
+pub(crate) const FINALIZE_TO_SPAN: &str = "Requests can span partitions once the upgrade is finalized. When all nodes \
+    are online and on this release, run maree-db-cli cluster finalize.";
+const BLOCKED: &str = "the request was not executed: transactions across partitions hold its keys or its lease";
 
 /// For each group, the lock that a request holds while it opens the session.
 pub(super) type SessionOpenings = Mutex<BTreeMap<GroupId, Arc<tokio::sync::Mutex<()>>>>;
@@ -91,6 +99,9 @@ impl Router {
                         Err(error) => break Err(error),
                     }
                 }
+                Err(error) if error.code == ErrorCode::TxnSpansPartitions && self.allows_spanning() => {
+                    break Box::pin(self.write_across(&write, deadline)).await;
+                }
                 result => break result,
             }
         };
@@ -139,8 +150,16 @@ impl Router {
         self.write_by(&write, deadline).await
     }
 
-    /// Selects the partition for a write. A write that spans partitions is rejected, unless the selected partition may
-    /// hold the outcome of an earlier request.
+    async fn write_across(&self, write: &Write<'_>, deadline: Instant) -> Result<TxnResult, ApiError> {
+        let (txn, by, idempotency) = (Txn::clone(write.txn), write.by.to_owned(), write.idempotency.clone());
+        let transaction = Transaction { txn, by, idempotency, is_expiry: false };
+        let allow_retry = || self.allow_retry(write, deadline);
+        let result = self.transact_across(write.operation, &transaction, allow_retry, deadline).await?;
+        self.on_written(write, self.partition_of(&home_key(write.txn)).group, &result);
+        Ok(result)
+    }
+
+    /// Selects the partition for a write, or fails with TXN_SPANS_PARTITIONS if it needs several.
     fn route(&self, write: &Write<'_>, key: &[u8], rejected_by: Option<GroupId>) -> Result<PartitionRef, AttemptError> {
         let partition = match write.partition {
             Some(_) if rejected_by.is_some() => return Err(AttemptError::Final(super::outdated())),
@@ -148,9 +167,14 @@ impl Router {
             None if write.txn.etcd().is_some() => PartitionRef::etcd(),
             None => self.group_of(key)?.0,
         };
-        if (write.idempotency.is_none() || rejected_by == Some(partition.group))
-            && !write.txn.is_within(&partition.range)
-        {
+        let (txn, range) = (&**write.txn, &partition.range);
+        let is_routable = match (txn.is_within(range), deletes_beyond(txn, range)) {
+            (true, false) => true,
+            (_, deletes_beyond) if self.allows_spanning() => txn.has_keys_within(range) && !deletes_beyond,
+            // The partition may have the outcome of an attempt from before the split.
+            (is_within, _) => is_within || (write.idempotency.is_some() && rejected_by != Some(partition.group)),
+        };
+        if !is_routable {
             return Err(AttemptError::Final(spans_partitions(write.txn, key, partition.group)));
         }
         Ok(partition)
@@ -192,7 +216,7 @@ impl Router {
         })?;
         let trace = Trace::start(self, operation, &key);
         let (mut state, mut rejected_by, mut allowed) = (WriteState::<(Request, Bytes)>::Unnumbered, None, Ok(()));
-        let leader_wait = LeaderWait::new(self);
+        let (leader_wait, mut times_blocked) = (LeaderWait::new(self), 0);
         loop {
             let attempt = async {
                 allowed.map_err(AttemptError::Final)?;
@@ -231,6 +255,7 @@ impl Router {
                             rejected_by = Some(group);
                             "the key's partition accepts no writes until its split is complete"
                         }
+                        Attempt::Blocked => BLOCKED,
                         _ => "the partition has not enabled the required format level yet",
                     };
                     (attempt, AttemptError::NotProposed(ErrorCode::NotReady, reason.into()))
@@ -249,7 +274,12 @@ impl Router {
                 Err(failure) => return Err(final_error(failure, attempt, error)),
             };
             trace.on_wait();
-            self.wait_to_retry(RETRY_DELAY, deadline).await;
+            if attempt == Attempt::Blocked {
+                times_blocked += 1;
+                pause(pause_after(times_blocked), deadline).await;
+            } else {
+                self.wait_to_retry(RETRY_DELAY, deadline).await;
+            }
             // Boxed, because most writes need no retry.
             Box::pin(results::wait(deadline)).await;
             allowed = Box::pin(self.allow_retry(write, deadline)).await;
@@ -278,7 +308,11 @@ impl Router {
     }
 
     /// Numbers a request in the group's session, which it opens if necessary.
-    async fn start_request(&self, group: GroupId, connected_at: ConnectedAt) -> Result<Request, AttemptError> {
+    pub(super) async fn start_request(
+        &self,
+        group: GroupId,
+        connected_at: ConnectedAt,
+    ) -> Result<Request, AttemptError> {
         if self.is_bft() {
             let me = self.view().and_then(|view| view.me.id);
             self.sessions.set_owner(me.ok_or_else(|| self.no_group())?);
@@ -317,7 +351,7 @@ impl Router {
     }
 
     /// Checks that a command fits in the rings, which hold slightly more than the largest request.
-    fn check_command(&self, command: &Bytes, txn: &Txn) -> Result<(), AttemptError> {
+    pub(super) fn check_command(&self, command: &Bytes, txn: &Txn) -> Result<(), AttemptError> {
         let max = self.config.limits.request_bytes_max;
         let excess = (command.len() as u64).saturating_sub(max + MESSAGE_EXTRA_BYTES / 2);
         if excess == 0 || excess <= super::etcd_limits::repeated_bytes(txn, &self.config.limits) {
@@ -380,6 +414,16 @@ impl Router {
     }
 }
 
+/// Returns whether a batch of a range deletion extends beyond a partition.
+fn deletes_beyond(txn: &Txn, range: &KeyRange) -> bool {
+    matches!(&txn.success[..], [Op::DeleteRange { start, end, in_parts: true }] if !range.covers(start, end))
+}
+
+/// Returns the error for an attempt that has met the hold of a transaction.
+pub(super) fn blocked() -> AttemptError {
+    AttemptError::NotProposed(ErrorCode::NotReady, BLOCKED.into())
+}
+
 /// Returns the error for a write whose `key` is in `group`, and which has other keys that are not.
 fn spans_partitions(txn: &Txn, key: &[u8], group: GroupId) -> ApiError {
     let key = display_key(key);
@@ -394,18 +438,18 @@ fn spans_partitions(txn: &Txn, key: &[u8], group: GroupId) -> ApiError {
              but some other keys are not"
         ),
     };
-    ApiError::new(ErrorCode::TxnSpansPartitions, reason)
+    ApiError::new(ErrorCode::TxnSpansPartitions, reason).with_remedy(FINALIZE_TO_SPAN)
 }
 
 /// Returns the error for an attempt that the deadline has interrupted.
-fn interrupted<R>(state: &WriteState<R>) -> AttemptError {
+pub(super) fn interrupted<R>(state: &WriteState<R>) -> AttemptError {
     match state.request() {
         Some(_) => AttemptError::Uncertain,
         None => AttemptError::NotProposed(ErrorCode::NoQuorum, "the gateway's session was not opened in time".into()),
     }
 }
 
-fn classify(error: AttemptError) -> (Attempt, AttemptError) {
+pub(super) fn classify(error: AttemptError) -> (Attempt, AttemptError) {
     let attempt = match error {
         AttemptError::NotProposed(..) | AttemptError::NotApplied { .. } => Attempt::NotProposed,
         AttemptError::Uncertain => Attempt::Unanswered,
@@ -415,7 +459,7 @@ fn classify(error: AttemptError) -> (Attempt, AttemptError) {
 }
 
 /// Returns the client's error for a write whose last attempt ended with `error`.
-fn final_error(failure: Failure, attempt: Attempt, error: AttemptError) -> ApiError {
+pub(super) fn final_error(failure: Failure, attempt: Attempt, error: AttemptError) -> ApiError {
     let error = error.into_api_error();
     let message = match attempt {
         _ if failure == Failure::NotApplied => return error,
@@ -433,6 +477,5 @@ fn first_key(txn: &Txn) -> Bytes {
     if let Some(EtcdRequest::Steps { steps, .. }) = txn.etcd() {
         return steps.iter().find_map(Step::written_key).cloned().unwrap_or_default();
     }
-    let compared = txn.compare.first().map(|compare| &compare.key);
-    compared.or_else(|| Some(txn.ops().next()?.keys()?.0)).cloned().unwrap_or_default()
+    home_key(txn)
 }

@@ -6,7 +6,7 @@
 
 use crate::auth::{Caller, Keys, ReadConsistency, Requirement};
 use crate::limits::pauses;
-use crate::router::{Router, about_to_stop, unexpected_response};
+use crate::router::{FINALIZE_TO_SPAN, Router, about_to_stop, unexpected_response};
 use crate::service::kv::{KvService, remaining_ms};
 use crate::service::lease::LeaseService;
 use crate::service::watch::{Watch, WatchService};
@@ -86,8 +86,8 @@ impl LockService {
         Arc::new(LockService { router, kv, leases, watches })
     }
 
-    /// Rejects a lock whose queue spans partitions. Fencing tokens are revisions, which are guaranteed to increase only
-    /// within one partition (LEASE-5).
+    /// Rejects a lock whose queue spans partitions, for a cluster without transactions across them. Writes to two
+    /// partitions may get the same revision, and so the same fencing token (LEASE-5).
     fn check_queue_in_one_partition(&self, name: &[u8]) -> Result<(), ApiError> {
         let [start, end] = queue_range(name);
         if self.router.partitions(&start, &end).len() == 1 {
@@ -95,8 +95,7 @@ impl LockService {
         }
         let reason =
             format!("{} cannot be used as a lock name: its queue would span a partition boundary", display_key(name));
-        Err(ApiError::new(ErrorCode::TxnSpansPartitions, reason)
-            .with_remedy("Use another name for the lock. To see the boundaries, run: maree-db-cli partition list"))
+        Err(ApiError::new(ErrorCode::TxnSpansPartitions, reason).with_remedy(FINALIZE_TO_SPAN))
     }
 
     /// Returns the holder of a lock, followed by its waiters.
@@ -146,7 +145,9 @@ impl LockService {
         self.router
             .allow(caller, "lock", Requirement::Write(Keys::Prefix(&queue)), ReadConsistency::Linearizable, deadline)
             .await?;
-        self.check_queue_in_one_partition(&request.name)?;
+        if !self.router.allows_spanning() {
+            self.check_queue_in_one_partition(&request.name)?;
+        }
         let max = self.router.config.limits.timeout_ms_max;
         if request.wait_ms > max {
             return Err(ApiError::bad_request(format!("wait_ms is {}, but the limit is {max}", request.wait_ms))
@@ -269,22 +270,22 @@ impl LockService {
         let until = Instant::now() + Duration::from_millis(request.wait_ms);
         let (lease, timeout_ms) = (request.lease, request.timeout_ms);
         let key = key_of(&request.name, lease);
+        // LEASE-5: if a boundary lies between the ends of the queue, the put becomes a transaction across partitions. It
+        // then has a revision, and thus a token, that no other one has.
+        let may_span = self.router.allows_spanning();
+        let ends = if may_span { queue_range(&request.name).to_vec() } else { Vec::new() };
         // An existing key keeps its create_revision and thus its position. Only the request that last wrote it may
         // remove it.
-        let put = v1::PutRequest {
-            key: key.clone(),
-            value: request.value.clone(),
-            lease,
-            timeout_ms,
-            ..v1::PutRequest::default()
-        };
-        let put_at = self.kv.put(caller, put).await?.revision;
+        let put = (key.clone(), request.value.clone(), lease);
+        let put_at = self.kv.put_together_with(caller, put, &ends, self.router.deadline(timeout_ms)?).await?;
         loop {
             let deadline = self.router.deadline(timeout_ms)?;
             // LEASE-5: a single read shows both that this request's key still exists and that no key is older.
             let queue = self.queue_of(caller, &request.name, true, deadline).await?;
-            // The partition may have been split during the wait.
-            self.check_queue_in_one_partition(&request.name)?;
+            if !may_span {
+                // The partition may have been split during the wait.
+                self.check_queue_in_one_partition(&request.name)?;
+            }
             let Some(position) = queue.items.iter().position(|item| item.key == key) else {
                 let reason = format!(
                     "{} was deleted, or its lease expired or was revoked, while the request was waiting for the lock",

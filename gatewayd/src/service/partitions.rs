@@ -1,7 +1,7 @@
 //! Partition administration (docs/partitions.md), shared by REST and gRPC: listing, splitting and moving.
 
-use crate::auth::{Caller, Keys, ReadConsistency, Requirement};
-use crate::router::{Router, restoring};
+use crate::auth::{Caller, ReadConsistency, Requirement};
+use crate::router::Router;
 use crate::service::cluster::ClusterAdmin;
 use crate::service::kv::remaining_ms;
 use crate::text::display_key;
@@ -10,7 +10,6 @@ use bytes::Bytes;
 use mareedb_api::values::Power;
 use mareedb_api::{ApiError, ErrorCode, SCHEMA_VERSION, v1};
 use mareedb_ipc::wire::stable::command::{PARTITION_LEVEL, SCALE_LEVEL};
-use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::stable::members::MembersAction;
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, PartitionAction};
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
@@ -104,39 +103,17 @@ pub(super) async fn change(
 
 /// Rejects a split that the partition would reject, before the coordinator assigns an id that can never be reused. If
 /// the check does not complete by `deadline`, the decision is left to the partition.
-async fn check_split(router: &Router, caller: &Caller, at: &Bytes, deadline: Instant) -> Result<(), ApiError> {
+async fn check_split(router: &Router, at: &Bytes, deadline: Instant) -> Result<(), ApiError> {
     let parent = router.partition_of(at);
     let is_supported = router.view().is_some_and(|view| view.bft.is_none() && view.level >= SCALE_LEVEL);
-    let mut next =
-        (is_supported && parent.range.start != at && router.leader_of(parent.group).is_ok()).then(Bytes::new);
-    let rejection = |reason, remedy| {
-        Err(ApiError::new(ErrorCode::PreconditionFailed, format!("{reason}; nothing was split at {}", display_key(at)))
-            .with_remedy(remedy))
-    };
-    while let Some(cursor) = next.take() {
-        let query = LocalQueryKind::ExpiryAcross { at: at.clone(), cursor };
-        match router.query_partition(&parent, query, ReadConsistency::Linearizable, deadline).await {
-            Ok(LocalQueryResponse::ExpiryAcross(Some((key, target)), _)) => {
-                // An operator may lack permission to read these keys.
-                let operator = Requirement::Privilege(Power::Operator);
-                let grant = router.allow(caller, "operator", operator, ReadConsistency::Linearizable, deadline).await;
-                let (key, target) =
-                    if grant.is_ok_and(|grant| grant.can_read(Keys::One(&key)) && grant.can_read(Keys::One(&target))) {
-                        (display_key(&key), display_key(&target))
-                    } else {
-                        ("a key".to_owned(), "another key".to_owned())
-                    };
-                return rejection(
-                    format!("when {key} expires, it writes to {target} across the boundary (on_expiry, put_back)"),
-                    "Choose a split key that keeps both keys on the same side, or wait until that key has expired.",
-                );
-            }
-            Ok(LocalQueryResponse::ExpiryAcross(None, cursor)) => next = cursor,
-            Err(error) if error == restoring() => {
-                return rejection("a restore is in progress".into(), "Try again after the restore has finished.");
-            }
-            _ => {}
-        }
+    if is_supported
+        && parent.range.start != at
+        && router.leader_of(parent.group).is_ok()
+        && router.status_of(&parent, ReadConsistency::Linearizable, deadline).await.is_ok_and(|it| it.is_restoring)
+    {
+        let reason = format!("a restore is in progress; nothing was split at {}", display_key(at));
+        return Err(ApiError::new(ErrorCode::PreconditionFailed, reason)
+            .with_remedy("Try again after the restore has finished."));
     }
     Ok(())
 }
@@ -154,7 +131,7 @@ pub(crate) async fn split(
     }
     let deadline = cluster.router.deadline(request.timeout_ms)?;
     let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-    check_split(&cluster.router, caller, &at, halfway).await?;
+    check_split(&cluster.router, &at, halfway).await?;
     change(cluster, caller, PartitionAction::Split { at: at.clone() }, remaining_ms(deadline), |it| it.start == at)
         .await
 }
@@ -194,31 +171,4 @@ pub(crate) async fn move_partition(
                     || (unpin && !it.replicas_pinned && !it.leader_pinned))
     };
     change(cluster, caller, action, timeout_ms, is_visible).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::auth::{Client, Transport};
-    use crate::daemons::tests::later;
-    use crate::router::tests::{TestNode, split_view};
-    use mareedb_ipc::wire::gateway::FromConsensus;
-    use std::sync::Arc;
-
-    #[tokio::test]
-    async fn a_rejected_split_names_keys_only_to_a_caller_who_may_read_them() {
-        // SEC-14: the admin socket has all privileges, and no access to keys.
-        for (transport, may_read) in [(Transport::Internal, true), (Transport::Socket, false)] {
-            let mut node = TestNode::new(Default::default());
-            node.consensus_sends(&FromConsensus::View(Box::new(split_view())));
-            let (router, at) = (node.router.clone(), Bytes::from("a/5"));
-            let caller = Caller::new(Arc::new(Client::local(transport)), None);
-            let check = node.serve_queries(check_split(&router, &caller, &at, later()), |_, _| {
-                Ok(LocalQueryResponse::ExpiryAcross(Some(("a/1".into(), "a/9".into())), None))
-            });
-            let error = check.await.unwrap_err();
-            assert_eq!(error.code, ErrorCode::PreconditionFailed);
-            assert_eq!(["a/1", "a/9"].map(|key| error.message.contains(key)), [may_read; 2], "{error}");
-        }
-    }
 }

@@ -3,7 +3,7 @@
 
 use super::{are_stable, await_partitions, cli, client_at, run_ok};
 use crate::support::{TIMEOUT, healthy, healthy_three, poll_until, test_cluster};
-use mareedb_api::{ErrorCode, v1};
+use mareedb_api::v1;
 use mareedb_client::{Client, Watch, prefix};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -98,9 +98,6 @@ async fn a_split_is_transparent_except_for_cross_partition_transactions() {
     let hour = 3_600_000 << 18;
     assert!(client.put("a/0", "1").await.unwrap() < written[5].0 + hour);
 
-    let rejected = client.txn().put("k/a", "2").put("k/z", "2").await.unwrap_err();
-    assert_eq!(rejected.code(), Some(ErrorCode::TxnSpansPartitions), "{rejected}");
-    assert_eq!(client.get("k/a").await.unwrap().unwrap().value, "1");
     assert!(cli(&nodes[0], &["partition", "merge", "2"]).1.contains("cannot be merged"));
 
     // LEASE-6: a lease can have keys in any partition. They are deleted when the lease is revoked or expires.
@@ -127,13 +124,6 @@ async fn a_split_is_transparent_except_for_cross_partition_transactions() {
     client.put("y/ttl", "1").ttl(Duration::from_secs(1)).await.unwrap();
     changes(&mut expiry_watch, 4).await;
     assert_eq!(client.count(prefix("y/")).await.unwrap(), 0);
-
-    let across = client.put("a/1", "1").ttl(Duration::from_secs(600)).on_expiry("z/9", None).await.unwrap_err();
-    assert!(across.to_string().contains("on_expiry must write to the same partition"), "{across}");
-    // A split is rejected if a key's expiry would write across the new boundary.
-    client.put("a/1", "1").ttl(Duration::from_secs(600)).on_expiry("a/9", None).await.unwrap();
-    let (code, text) = cli(&nodes[0], &["partition", "split", "a/5"]);
-    assert!(code != 0 && text.contains("when the key 'a/1' expires, it writes to the key 'a/9'"), "{text}");
 
     run_ok(&nodes[0], &["tamperlock", "verify"]);
     let dir = tempfile::tempdir().unwrap();
@@ -196,23 +186,18 @@ async fn partitions_split_by_size_when_enabled_and_an_import_spans_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_import_writes_nothing_if_an_on_expiry_crosses_a_boundary() {
+async fn an_import_and_its_on_expiry_puts_cross_boundaries_at_one_revision() {
     let testbed = healthy(test_cluster(1, "")).await;
     let node = &testbed.cluster.nodes[0];
     run_ok(node, &["partition", "split", "m"]);
     let line = |(key, target): (&str, &str)| {
         serde_json::json!({ "key": key, "value": "1", "ttl_ms": 600_000, "on_expiry": { "key": target } }).to_string()
     };
-    // The last entry has neither the longest key nor the longest target.
     let lines = [("a/long", "b/long"), ("z/1", "n/1"), ("c/1", "a/1"), ("x", "d")].map(line);
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().to_str().unwrap();
     std::fs::write(path, lines.join("\n")).unwrap();
-    for arguments in [&["import", path, "--dry-run"][..], &["import", path][..]] {
-        let (code, text) = cli(node, arguments);
-        assert!(code != 0 && text.contains(":4: on_expiry must write to the same partition"), "{text}");
-    }
-    assert_eq!(client_at(node).count(prefix("")).await.unwrap(), 0);
-    std::fs::write(path, lines[..3].join("\n")).unwrap();
-    assert!(run_ok(node, &["import", path]).contains("imported 3 keys"));
+    assert!(run_ok(node, &["import", path]).contains("imported 4 keys"));
+    let items = client_at(node).list(prefix("")).await.unwrap().items;
+    assert!(items.len() == 4 && items.iter().all(|item| item.mod_revision == items[0].mod_revision), "{items:?}");
 }

@@ -1,45 +1,50 @@
-//! Tests that locks work in any partition, and are rejected if a partition boundary would let two holders get the same
-//! token.
+//! Tests that locks work wherever the partition boundaries are.
 
 use super::{are_stable, await_partitions, client_at, run_ok};
 use crate::support::{TIMEOUT, healthy, healthy_three, test_cluster};
-use mareedb_api::ErrorCode;
+use futures::future::join_all;
 use mareedb_client::prefix;
+use std::cell::RefCell;
 use std::time::Duration;
 use tokio::time::timeout;
 
 /// LEASE-5
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_whose_queue_spans_partitions_is_rejected() {
+async fn a_lock_whose_queue_spans_partitions_has_increasing_tokens_and_fences_writes() {
     let testbed = healthy_three().await;
     let nodes = &testbed.cluster.nodes;
-    let (client, other) = (client_at(&nodes[0]), client_at(&nodes[1]));
-    let first = client.lease(Duration::from_secs(60)).await.unwrap();
-    let second = other.lease(Duration::from_secs(60)).await.unwrap();
-    let held = client.lock("job", &first).await.unwrap();
-    let mut queue = client.watch(prefix("job/")).await.unwrap();
-
+    let (clients, mut leases) = (Vec::from_iter(nodes.iter().map(client_at)), Vec::new());
+    for number in 0..6 {
+        leases.push(clients[number % 3].lease(TIMEOUT).await.unwrap());
+    }
+    let held = clients[0].lock("job", &leases[0]).await.unwrap();
+    let mut queue = clients[0].watch(prefix("job/")).await.unwrap();
     let split_during_the_wait = async {
         queue.changes().await.unwrap();
-        run_ok(&nodes[1], &["partition", "split", "job/5"]);
-        assert!(held.release().await.unwrap());
+        let [second, fourth] = [2, 4].map(|at| format!("job/{}", leases[at].id()));
+        run_ok(&nodes[1], &["partition", "split", &second, &fourth]);
+        assert!(held.clone().release().await.unwrap());
     };
-    let both = async { tokio::join!(other.lock("job", &second), split_during_the_wait) };
-    let (waited, ()) = timeout(TIMEOUT, both).await.expect("the lock request should return");
-    let rejected = waited.map(|lock| lock.token()).unwrap_err();
-    assert_eq!(rejected.code(), Some(ErrorCode::TxnSpansPartitions), "{rejected}");
-    second.revoke().await.unwrap();
+    let both = async { tokio::join!(clients[1].lock("job", &leases[5]), split_during_the_wait) };
+    let waited = timeout(TIMEOUT, Box::pin(both)).await.expect("the lock request should return").0.unwrap();
+    assert!(waited.token() > held.token());
+    assert!(!clients[0].txn().when(held.is_held()).put("z", "fenced").await.unwrap().succeeded);
+    assert!(waited.release().await.unwrap());
 
-    let rejected = other.lock("job", &first).await.map(|lock| lock.token()).unwrap_err();
-    assert!(rejected.to_string().contains("cannot be used as a lock name"), "{rejected}");
-    assert_eq!(other.count(prefix("job/")).await.unwrap(), 0, "a rejected request should not be queued");
-
-    for name in ["before", "later"] {
-        let lock = other.lock(name, &first).await.unwrap();
-        let token = lock.token();
-        assert!(lock.release().await.unwrap());
-        assert!(client.lock(name, &first).await.unwrap().token() > token);
-    }
+    let tokens = RefCell::new(Vec::new());
+    let contend = async |number: usize| {
+        let client = &clients[number % 3];
+        for _ in 0..3 {
+            let lock = client.lock("job", &leases[number]).await.unwrap();
+            tokens.borrow_mut().push(lock.token());
+            assert!(client.txn().when(lock.is_held()).put("z", "v").await.unwrap().succeeded);
+            assert!(lock.release().await.unwrap());
+        }
+    };
+    timeout(TIMEOUT, join_all((0..6).map(|number| Box::pin(contend(number))))).await.unwrap();
+    let tokens = tokens.into_inner();
+    assert!(tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
+    assert_eq!(clients[0].get("z").await.unwrap().unwrap().version, 18);
 }
 
 /// LEASE-5

@@ -13,6 +13,7 @@ mod restore;
 mod shards;
 mod spread;
 mod tamperlock;
+mod transactions;
 
 use crate::support::TIMEOUT;
 use crate::support::{cli_at as cli, run_ok};

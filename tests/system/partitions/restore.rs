@@ -62,8 +62,6 @@ async fn an_only_partition_gets_its_pin_when_its_restore_completes() {
     restore(node, &layout, false).await.unwrap();
     assert_eq!(restore(node, &layout, true).await.unwrap(), [true]);
     // Rejected splits use no id.
-    client_at(node).put("a", "1").ttl(std::time::Duration::from_secs(600)).on_expiry("c", None).await.unwrap();
-    run(node, &["partition", "split", "b"], 1);
     assert_eq!(run_ok(node, &["partition", "split", "m"]), "Partition 2 begins at m.\n");
 }
 

@@ -113,3 +113,29 @@ async fn no_log_level_silences_the_audit_log() {
     run_as_root(node, "put pay/1 v");
     poll_until(async || node.log_tail().contains("pay/1").then_some(()).ok_or(node.log_tail())).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn access_6_a_transaction_across_partitions_is_authorized_and_logged_as_one_request() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("audit.jsonl");
+    let (testbed, _) =
+        cluster_with_auth(1, &format!("[audit]\nfile = '{}'\nprefixes = ['pay/']\n", file.display())).await;
+    let node = &testbed.cluster.nodes[0];
+    run_as_root(node, "partition split pay/ pay/m");
+    let anna = client(node, secured_user(node, "anna", "--write own/ --write pay/"));
+    let denied = anna.txn().put("own/denied", "v").put("secret", "v").await;
+    assert_eq!((error_code(denied), anna.get("own/denied").await.unwrap()), (Some(ErrorCode::PermissionDenied), None));
+    anna.txn().put("pay/a", "v").put("pay/z", "v").await.unwrap();
+    assert_eq!(anna.get("pay/z").await.unwrap().unwrap().by, "anna");
+
+    // The key's own partition has no audited keys, but its target has.
+    let lease = anna.lease(TIMEOUT).await.unwrap();
+    anna.put("own/job", "v").lease(&lease).on_expiry("pay/later", None).await.unwrap();
+    lease.revoke().await.unwrap();
+    let lines = await_line(&file, &[("call", "revoke"), ("what", "pay/later"), ("outcome", "OK")]).await;
+    for key in ["pay/a", "pay/z"] {
+        let is_write =
+            |line: &&Value| line["call"] == "txn" && line["what"].as_str().is_some_and(|it| it.contains(key));
+        assert_eq!(lines.iter().filter(is_write).count(), 1, "{lines:?}");
+    }
+}

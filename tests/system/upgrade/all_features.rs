@@ -46,7 +46,16 @@ async fn a_cluster_with_partitions_etcd_keys_and_users_is_upgraded_under_load() 
         replace(&mut testbed, 1, &this_server(), &load).await;
 
         let node = &testbed.cluster.nodes[0];
+        let client = crate::partitions::client_at(node);
+        let across = || client.txn().put("a", "1").put("z", "1");
+        let rejected = across().await.unwrap_err();
+        assert_eq!(rejected.code(), Some(mareedb_api::ErrorCode::TxnSpansPartitions), "{rejected}");
+        let crossing = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&crossing, r#"{"key":"a","value":"1","ttl_ms":600000,"on_expiry":{"key":"z"}}"#).unwrap();
+        let (code, text) = crate::support::cli_at(node, &["import", crossing.path().to_str().unwrap()]);
+        assert!(code != 0 && text.contains(":1: on_expiry must write to the same partition"), "{text}");
         run_ok(node, &["cluster", "finalize"]);
+        across().await.unwrap();
         stop_and_verify(&testbed, load).await;
         crate::partitions::order::check_real_time_order(&testbed.cluster.nodes).await;
         let item = EtcdClient::new(node.etcd()).get("k").await.unwrap().unwrap();

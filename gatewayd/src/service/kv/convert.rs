@@ -127,6 +127,7 @@ pub(super) fn to_result(result: OpResult) -> v1::OpResult {
         | OpResult::Expire { .. }
         | OpResult::Restore { .. }
         | OpResult::Etcd(_)
+        | OpResult::ExpiresElsewhere { .. }
         | OpResult::LeasesEnded { .. }
         | OpResult::LeasesEndedAt { .. } => {
             return v1::OpResult::default();

@@ -4,10 +4,11 @@ use super::KvService;
 use super::convert::to_change;
 use crate::auth::{Caller, Keys, ReadConsistency, Requirement};
 use crate::limits::admission::Kind;
-use crate::router::{PartitionRef, ReadKey, unexpected_response};
+use crate::router::{Authorized, Freshness, PartitionRef, ReadKey, unexpected_response};
 use mareedb_api::{ApiError, time, v1};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Op, Txn};
+use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::world::wall_ms;
 use std::time::Duration;
@@ -105,8 +106,15 @@ impl KvService {
             .authorize(caller, "history", ReadKey(request.key), ReadConsistency::Linearizable, deadline)
             .await?;
         let ReadKey(key) = &*read;
-        let _slot = self.router.admit(Kind::Other)?;
         let range = [(key.clone(), mareedb_api::keys::next_key(key))];
+        if self.router.uses_tickets() {
+            // TXN-6: unlike the query, a read first completes an acknowledged transaction that still holds the key.
+            let (start, end) = range[0].clone();
+            let list = Query::Range { start, end, limit: 1, max_bytes: 1, revision: None, keys_only: true };
+            let list = Authorized::internal(list);
+            Box::pin(self.router.read_partition(Kind::Other, key, &list, Freshness::Linearizable, deadline)).await?;
+        }
+        let _slot = self.router.admit(Kind::Other)?;
         let query = LocalQueryKind::Versions {
             key: key.clone(),
             before: Revision(if request.before_revision == 0 { u64::MAX } else { request.before_revision }),

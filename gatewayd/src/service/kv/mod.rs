@@ -24,7 +24,9 @@ use mareedb_api::v1::Consistency;
 use mareedb_api::{ApiError, ErrorCode, IDEMPOTENCY_KEY_BYTES_MAX, v1};
 use mareedb_config::bounds::KEY_BYTES_MAX;
 use mareedb_ipc::wire::encode;
-use mareedb_ipc::wire::stable::command::{ClientSignature, IdempotencyKey, Op, OpResult, Txn, TxnResult};
+use mareedb_ipc::wire::stable::command::{
+    ClientSignature, Compare, CompareOp, CompareTarget, IdempotencyKey, Op, OpResult, Txn, TxnResult,
+};
 use mareedb_ipc::wire::stable::forwarded::Query;
 use signature::Identity;
 use std::fmt::Arguments;
@@ -211,6 +213,23 @@ impl KvService {
         let identity = Identity { idempotency_key: &request.idempotency_key, signature: &request.signature };
         let result = self.write_if(caller, &key, condition, op, identity, request.timeout_ms).await?;
         Ok(v1::PutResponse { revision: result.revision.0 })
+    }
+
+    /// Writes a key with a lease, in a transaction that also involves the partitions of `others`. Returns its revision.
+    pub(crate) async fn put_together_with(
+        &self,
+        caller: &Caller,
+        (key, value, lease): (Bytes, Bytes, u64),
+        others: &[Bytes],
+        deadline: Instant,
+    ) -> Result<u64, ApiError> {
+        self.router.check_key(format_args!("the key"), &key)?;
+        self.router.check_value(format_args!("the value"), value.len() as u64)?;
+        let op = self.put_op(format_args!("the put"), key, value, Lifetime { ttl_ms: 0, lease, on_expiry: None })?;
+        let always =
+            |key: &Bytes| Compare { key: key.clone(), target: CompareTarget::Version(u64::MAX), op: CompareOp::Less };
+        let txn = Txn { compare: others.iter().map(always).collect(), ..op.into() };
+        Ok(self.execute(caller, "put", txn, None, None, deadline).await?.revision.0)
     }
 
     /// Deletes a key, if the request's own condition holds.

@@ -53,6 +53,13 @@ async fn end_all(router: &Router, first_seen: &mut BTreeMap<u64, Instant>) -> Re
             }
         }
         // The next pass repeats a batch that fails.
-        join_all(batches.iter().map(|(ending, leases)| router.complete_ends(leases, ending, deadline))).await;
+        join_all(batches.iter().map(|(ending, leases)| end_batch(router, leases, ending, deadline))).await;
+    }
+}
+
+async fn end_batch(router: &Router, leases: &[SharedLease], ending: &Ending, deadline: Instant) {
+    if router.complete_ends(leases, ending, deadline).await.is_err() && leases.len() > 1 && Instant::now() < deadline {
+        // PART-9: an `on_expiry` put of one lease may wait for a partition that the others do not need.
+        join_all(leases.chunks(1).map(|lease| router.complete_ends(lease, ending, deadline))).await;
     }
 }

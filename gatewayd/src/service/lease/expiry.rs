@@ -6,6 +6,7 @@ use futures::future::join_all;
 use mareedb_ipc::wire::stable::command::{Op, OpResult, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::etcd::EtcdRequest;
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse, ReplicaStatus};
+use mareedb_ipc::wire::stable::shared_lease::Ending;
 use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId};
 use mareedb_ipc::world::wall_ms;
 use mareedb_planted::planted;
@@ -75,7 +76,13 @@ pub(crate) async fn expire_due(router: &Router, part: &PartitionRef) {
             Some(history_bytes_max) => Op::Etcd(Box::new(EtcdRequest::ExpireWithin { history_bytes_max })),
             None => Op::ExpireDue,
         };
-        let results = join_all((0..entries).map(|_| router.write_in(part, "expire", op.clone(), deadline()))).await;
+        let mut results = join_all((0..entries).map(|_| router.write_in(part, "expire", op.clone(), deadline()))).await;
+        if let [Ok(Some(OpResult::ExpiresElsewhere { items }))] = &mut results[..] {
+            match Box::pin(router.expire_across(std::mem::take(items), &Ending::Expired, None, deadline())).await {
+                Ok(()) => continue,
+                Err(_) => return,
+            }
+        }
         if !results.iter().all(|result| matches!(result, Ok(Some(OpResult::Expire { more: true })))) {
             return;
         }

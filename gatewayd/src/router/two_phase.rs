@@ -1,0 +1,318 @@
+//! Drives the [`Coordinator`] of a transaction across partitions: sends its commands, and repeats its attempts (ADR 70).
+
+use super::errors::outcome_error;
+use super::outage::LeaderWait;
+use super::trace::Trace;
+use super::write::{blocked, classify, final_error, interrupted};
+use super::{AttemptError, PartitionRef, RETRY_DELAY, Router};
+use crate::limits::pauses::ConnectedAt;
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::once::{Attempt, Failure, Request, WriteState};
+use mareedb_ipc::two_phase::{self, Acquisition, Coordinator, End, Partition, Proposal, Retry, Step, Transaction};
+use mareedb_ipc::wire::stable::command::{Command, Outcome, TxnResult, encode_command};
+use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
+use mareedb_ipc::wire::stable::two_phase::{HOLD_MS, PARTICIPANTS_MAX, TxnId};
+use mareedb_ipc::wire::{GroupId, META_GROUP, RandomId};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+/// The time after which a hold or a release is given up. The attempt's other holds have expired by then.
+const HOLD_TIMEOUT: Duration = Duration::from_millis(2 * HOLD_MS);
+/// The time that releases get even after the request's deadline, because other requests would wait for the holds.
+const RELEASE_GRACE: Duration = Duration::from_millis(50);
+
+const _: () = assert!(
+    two_phase::RESULT_BYTES_MAX == mareedb_config::bounds::OUTCOME_BYTES_MAX,
+    "a transaction may read as much across partitions as within one"
+);
+
+/// Lets this node's blocked transactions retry one at a time and in order of arrival. Otherwise all contenders for a key
+/// would fill its partition's log with attempts, and some would never win. Keys with the same hash share a queue.
+pub(super) struct RetryQueues(Box<[Mutex<()>]>);
+
+impl Default for RetryQueues {
+    fn default() -> RetryQueues {
+        RetryQueues((0..=u8::MAX).map(|_| Mutex::new(())).collect())
+    }
+}
+
+impl RetryQueues {
+    /// Makes `turn` the turn for `key`, unless `deadline` passes first. The caller must have no holds.
+    async fn take_turn<'a>(&'a self, turn: &mut Option<MutexGuard<'a, ()>>, key: &[u8], deadline: Instant) {
+        let queue = &self.0[usize::from(xxhash_rust::xxh3::xxh3_64(key).to_le_bytes()[0])];
+        if !turn.as_ref().is_some_and(|turn| std::ptr::eq(MutexGuard::mutex(turn), queue)) {
+            *turn = None;
+            *turn = timeout_at(deadline, queue.lock()).await.ok();
+        }
+    }
+}
+
+/// A transaction in progress.
+struct Driver<'a> {
+    router: &'a Router,
+    transaction: &'a Transaction,
+    trace: Trace<'a>,
+    connected_at: ConnectedAt,
+    deadline: Instant,
+}
+
+/// A command for which no outcome has arrived.
+struct Unanswered {
+    failure: Failure,
+    attempt: Attempt,
+    error: AttemptError,
+}
+
+impl Router {
+    /// Whether a request may span partitions, which it may once the upgrade to format level 5 is finalized.
+    pub(crate) fn allows_spanning(&self) -> bool {
+        self.view().is_some_and(|view| view.bft.is_none() && view.may_have_level(TICKET_LEVEL))
+    }
+
+    /// Applies an authorized transaction once, at one revision in all of its partitions. `allow_retry` is awaited before
+    /// each further attempt. The errors are those of [`Router::write`].
+    pub(super) async fn transact_across<F: Future<Output = Result<(), ApiError>>>(
+        &self,
+        operation: &'static str,
+        transaction: &Transaction,
+        allow_retry: impl Fn() -> F,
+        deadline: Instant,
+    ) -> Result<TxnResult, ApiError> {
+        self.await_level(TICKET_LEVEL, deadline).await?;
+        let (home, extent) = (two_phase::home_key(&transaction.txn), two_phase::extent(&transaction.txn));
+        let trace = Trace::start(self, operation, &home);
+        let driver = Driver { router: self, transaction, trace, connected_at: self.pauses.connection(), deadline };
+        let (leader_wait, mut adopters) = (LeaderWait::new(self), BTreeSet::new());
+        let (mut times_blocked, mut turn) = (0, None);
+        loop {
+            let id = TxnId(RandomId::generate());
+            let acquisition = if times_blocked == 0 { Acquisition::Parallel } else { Acquisition::InKeyOrder };
+            let partitions = self.partitions_of(&extent);
+            let (end, unanswered) = driver.attempt(id, &partitions, acquisition).await?;
+            let (error, contended) = match end {
+                End::Done(result) => {
+                    #[cfg(feature = "faults")]
+                    driver.stall("transactions-stall-after-commit").await;
+                    return Ok(result);
+                }
+                End::TooManyPartitions(count) => return Err(too_many_partitions(count, transaction)),
+                End::Unknown => return Err(outcome_unknown(unanswered)),
+                End::Rejected(mut rejections) => {
+                    if !driver.adopt_leases(&partitions, &rejections, &mut adopters).await? {
+                        return Err(outcome_error(rejections.swap_remove(0).1));
+                    }
+                    allow_retry().await?;
+                    continue;
+                }
+                End::Retry(Retry::Blocked(key)) => (blocked(), Some(key)),
+                End::Retry(Retry::Outdated) => (not_ready("one of its partitions is being split or upgraded"), None),
+                End::Retry(Retry::Late) => (not_ready("it did not commit before its holds expired"), None),
+                End::Retry(Retry::Unanswered(group)) => {
+                    (leader_wait.limit(group, not_applied(group, unanswered)), None)
+                }
+            };
+            if let AttemptError::Final(error) = error {
+                return Err(error);
+            }
+            driver.trace.on_wait();
+            if let Some(key) = contended {
+                times_blocked += 1;
+                self.retry_queues.take_turn(&mut turn, &key, deadline).await;
+                // Two takes in opposite directions would keep colliding if they paused equally long.
+                let half = two_phase::pause_after(times_blocked) / 2;
+                pause(half + half * u32::from(id.0.0.to_le_bytes()[0]) / 255, deadline).await;
+            } else {
+                // PART-9: the others in the queue may not need the partition that this transaction waits for.
+                turn = None;
+                self.wait_to_retry(RETRY_DELAY, deadline).await;
+            }
+            if Instant::now() >= deadline {
+                return Err(error.into_api_error());
+            }
+            allow_retry().await?;
+        }
+    }
+}
+
+impl Driver<'_> {
+    /// Makes one attempt. If a command has not been answered, it is returned too.
+    async fn attempt(
+        &self,
+        id: TxnId,
+        partitions: &[PartitionRef],
+        acquisition: Acquisition,
+    ) -> Result<(End, Option<Unanswered>), ApiError> {
+        let partitions = partitions.iter().map(|it| Partition { group: it.group, range: it.range.clone() }).collect();
+        let (mut coordinator, mut step) = Coordinator::start(self.transaction, id, partitions, acquisition);
+        if matches!(step, Step::Propose { .. }) {
+            // PART-9: holds that cannot commit would only block other requests.
+            if let Some((group, error)) = self.find_leaderless(coordinator.partitions()) {
+                let unanswered = Unanswered { failure: Failure::NotApplied, attempt: Attempt::NotProposed, error };
+                return Ok((End::Retry(Retry::Unanswered(group)), Some(unanswered)));
+            }
+            self.check_disk_space(coordinator.partitions())?;
+        }
+        let mut unanswered = None;
+        loop {
+            let (delay, proposals) = match step {
+                Step::Propose { delay, proposals } => (delay, proposals),
+                Step::End { release, end } => {
+                    self.release(id, release).await;
+                    return Ok((end, unanswered));
+                }
+            };
+            pause(delay, self.deadline).await;
+            #[cfg(feature = "faults")]
+            if proposals[0].group == META_GROUP {
+                self.stall("transactions-stall-before-commit").await;
+            }
+            let (mut in_flight, mut next) = (FuturesUnordered::new(), None);
+            for proposal in proposals {
+                in_flight.push(async move { (proposal.group, self.propose(proposal).await) });
+            }
+            while let Some((group, result)) = in_flight.next().await {
+                let result = result.map_err(|command| unanswered.insert(command).failure);
+                next = coordinator.on_result(group, result);
+            }
+            step = next.expect("each proposal has a result");
+        }
+    }
+
+    /// Never returns if the data directory has this file, so that a test can kill the gateway between two steps.
+    #[cfg(feature = "faults")]
+    async fn stall(&self, file: &str) {
+        if std::path::Path::new(&self.router.config.server.data_dir).join(file).exists() {
+            tracing::warn!(file, "a transaction is stalled");
+            std::future::pending::<()>().await;
+        }
+    }
+
+    fn find_leaderless(&self, partitions: &[Partition]) -> Option<(GroupId, AttemptError)> {
+        let mut groups = partitions.iter().map(|partition| partition.group).chain([META_GROUP]);
+        groups.find_map(|group| Some((group, self.router.leader_of(group).err()?)))
+    }
+
+    fn check_disk_space(&self, partitions: &[Partition]) -> Result<(), ApiError> {
+        // As within a partition, keys expire however full the disks are.
+        let mut checked = partitions.iter().filter(|_| !self.transaction.is_expiry);
+        checked.try_for_each(|partition| self.router.check_disk_space(&partition.range.start, &self.transaction.txn))
+    }
+
+    /// Proposes a command as a new request, and resends it until its outcome is known (ONCE-1).
+    async fn propose(&self, mut proposal: Proposal) -> Result<Outcome, Unanswered> {
+        let (router, group, connected_at) = (self.router, proposal.group, self.connected_at);
+        let until = if group == META_GROUP { self.deadline } else { self.deadline.min(Instant::now() + HOLD_TIMEOUT) };
+        let mut state = WriteState::<(Request, Bytes)>::Unnumbered;
+        loop {
+            let attempt = async {
+                if state.request().is_none() {
+                    let request = router.start_request(group, connected_at).await?;
+                    let command = proposal.encode(request.origin);
+                    router.check_command(&command, &self.transaction.txn)?;
+                    self.trace.set_route(group, Some(request.origin.into()));
+                    state.number((request, command));
+                }
+                let (request, command) = state.request().expect("the command has been numbered");
+                let outcome = router.propose(Some(&self.trace), group, command.clone(), connected_at, until).await?;
+                Ok::<_, AttemptError>((request.origin.session, outcome))
+            };
+            let result = timeout_at(until, attempt).await;
+            let (attempt, error) = match result.unwrap_or_else(|_| Err(interrupted(&state))) {
+                Ok((session, Outcome::SessionUnknown)) => {
+                    router.sessions.on_unknown(group, session);
+                    (Attempt::SessionUnknown, not_ready("the gateway's session had expired"))
+                }
+                Ok((_, outcome)) => return Ok(outcome),
+                Err(error) => classify(error),
+            };
+            state = match state.after(attempt) {
+                Ok(next) if Instant::now() < until => next,
+                Ok(next) => return Err(Unanswered { failure: next.failure(), attempt, error }),
+                Err(failure) => return Err(Unanswered { failure, attempt, error }),
+            };
+            router.wait_to_retry(RETRY_DELAY, until).await;
+        }
+    }
+
+    /// Drops the holds of an attempt that cannot commit. Those that this misses expire.
+    async fn release(&self, id: TxnId, groups: Vec<GroupId>) {
+        if groups.is_empty() {
+            return;
+        }
+        let (router, now, command) = (self.router, Instant::now(), &encode_command(&Command::Release { id }));
+        let (connected_at, until) =
+            (router.pauses.connected_now(), self.deadline.clamp(now + RELEASE_GRACE, now + HOLD_TIMEOUT));
+        let release = |group| async move {
+            if !router.is_down(group) {
+                let _ = timeout_at(until, router.propose(None, group, command.clone(), connected_at, until)).await;
+            }
+        };
+        join_all(groups.into_iter().map(release)).await;
+    }
+
+    /// Lets each partition that has rejected a lease adopt the transaction's leases, but only once. Returns whether any
+    /// has.
+    async fn adopt_leases(
+        &self,
+        partitions: &[PartitionRef],
+        rejections: &[(GroupId, Outcome)],
+        adopters: &mut BTreeSet<GroupId>,
+    ) -> Result<bool, ApiError> {
+        let mut has_adopted = false;
+        for PartitionRef { group, range } in partitions {
+            let lacks_lease =
+                rejections.iter().any(|it| it.0 == *group && matches!(it.1, Outcome::LeaseUnknown { .. }));
+            if lacks_lease && adopters.insert(*group) {
+                has_adopted |= self.router.adopt_leases(&range.start, &self.transaction.txn, self.deadline).await?;
+            }
+        }
+        Ok(has_adopted)
+    }
+}
+
+/// Sleeps for `delay`, but not beyond `deadline`. Unlike a timer, a zero delay does not wait for the next millisecond.
+pub(super) async fn pause(delay: Duration, deadline: Instant) {
+    if !delay.is_zero() {
+        sleep_until(deadline.min(Instant::now() + delay)).await;
+    }
+}
+
+fn not_ready(reason: &str) -> AttemptError {
+    AttemptError::NotProposed(ErrorCode::NotReady, format!("the transaction was not executed: {reason}"))
+}
+
+/// Returns the error for an attempt that has ended before its commit, so that even an unanswered command has no effect.
+fn not_applied(group: GroupId, unanswered: Option<Unanswered>) -> AttemptError {
+    match unanswered.map(|command| command.error) {
+        None | Some(AttemptError::Uncertain) => {
+            AttemptError::NotProposed(ErrorCode::NoQuorum, format!("the leader of {group} did not respond in time"))
+        }
+        Some(error) => error,
+    }
+}
+
+fn outcome_unknown(commit: Option<Unanswered>) -> ApiError {
+    match commit {
+        Some(Unanswered { failure, attempt, error }) => final_error(failure, attempt, error),
+        None => outcome_error(Outcome::BelowLowWater),
+    }
+}
+
+fn too_many_partitions(count: usize, transaction: &Transaction) -> ApiError {
+    let mut reason = format!(
+        "the transaction was not executed because its keys and ranges are in {count} partitions; the limit is \
+         {PARTICIPANTS_MAX}"
+    );
+    if transaction.idempotency.is_some() {
+        reason.push_str("; if this was a retry, an attempt before the last split may have been applied");
+    }
+    ApiError::new(ErrorCode::TxnSpansPartitions, reason).with_remedy(
+        "Divide the transaction, or use narrower ranges. Run maree-db-cli partition list to see the boundaries.",
+    )
+}

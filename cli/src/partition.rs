@@ -59,8 +59,7 @@ pub fn groups(list: &v1::PartitionList) -> impl Iterator<Item = &v1::PartitionSt
 pub enum Command {
     /// List the partitions with their key ranges, sizes, leaders and nodes.
     List,
-    /// Start a new partition at each key. Transactions that span a boundary are then rejected, and a split cannot be
-    /// undone.
+    /// Start a new partition at each key. Transactions that span a boundary are slower, and a split cannot be undone.
     Split {
         /// Keys to split at. They do not need to exist.
         #[arg(required = true)]

@@ -107,7 +107,7 @@ pub struct Cluster {
     /// the same value. See [partitions](partitions.md). Since 0.3.
     pub placement: Placement,
     /// Total size of keys and values above which a partition is split in half. 0 disables automatic splits. After a
-    /// split, transactions whose keys span two partitions are rejected. Since 0.3.
+    /// split, transactions whose keys span two partitions are slower. Since 0.3.
     pub split_bytes: u64,
     /// Time for which a node may be offline before its replicas are recreated on other nodes. Applies only with
     /// `placement = "spread"`. Since 0.3.

@@ -31,7 +31,7 @@ async fn changes(watch: &mut Watch, count: usize) -> Vec<(u64, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_split_is_transparent_except_for_cross_partition_transactions() {
+async fn a_split_is_transparent_to_clients() {
     let mut testbed = healthy_three().await;
     let nodes = &testbed.cluster.nodes;
     let (client, other) = (client_at(&nodes[0]), client_at(&nodes[1]));

@@ -78,6 +78,8 @@ impl Router {
         let started = self.enter(trace, Hop::ReadIndex, None);
         // An idle leader has usually applied its read index already, so a get need not wait for the voters (ADR 74).
         let is_early = is_quick(&read.query) && self.admission.in_use().max(self.calls.in_flight()) <= IDLE_REQUESTS;
+        // TXN-6: only a read with an index learns that a transaction holds its key.
+        read.min_index = 1;
         let early = OptionFuture::from(if is_early { self.calls.start_read(read.clone(), until) } else { None });
         // LIN-1
         read.min_index = self.calls.read_index(read.group).await?;

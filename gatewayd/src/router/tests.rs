@@ -407,7 +407,7 @@ async fn a_read_is_retried_immediately_when_the_leader_changes() {
 
 #[tokio::test]
 async fn lin_1_an_early_read_is_returned_only_if_it_covers_the_read_index() {
-    for (read_index, expected) in [(5, vec![0]), (6, vec![0, 6])] {
+    for (read_index, expected) in [(5, vec![1]), (6, vec![1, 6])] {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
         let mut storage = node._node.attach(Role::Storage);

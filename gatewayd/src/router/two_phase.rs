@@ -1,4 +1,5 @@
-//! Drives the [`Coordinator`] of a transaction across partitions: sends its commands, and repeats its attempts (ADR 70).
+//! Drives the [`Coordinator`] of a transaction across partitions: sends its commands, and repeats its attempts (ADR
+//! 70).
 
 use super::errors::outcome_error;
 use super::outage::LeaderWait;
@@ -32,8 +33,8 @@ const _: () = assert!(
     "a transaction may read as much across partitions as within one"
 );
 
-/// Lets this node's blocked transactions retry one at a time and in order of arrival. Otherwise all contenders for a key
-/// would fill its partition's log with attempts, and some would never win. Keys with the same hash share a queue.
+/// Lets this node's blocked transactions retry one at a time and in order of arrival. Otherwise all contenders for a
+/// key would fill its partition's log with attempts, and some would never win. Keys with the same hash share a queue.
 pub(super) struct RetryQueues(Box<[Mutex<()>]>);
 
 impl Default for RetryQueues {
@@ -75,8 +76,8 @@ impl Router {
         self.view().is_some_and(|view| view.bft.is_none() && view.may_have_level(TICKET_LEVEL))
     }
 
-    /// Applies an authorized transaction once, at one revision in all of its partitions. `allow_retry` is awaited before
-    /// each further attempt. The errors are those of [`Router::write`].
+    /// Applies an authorized transaction once, at one revision in all of its partitions. `allow_retry` is awaited
+    /// before each further attempt. The errors are those of [`Router::write`].
     pub(super) async fn transact_across<F: Future<Output = Result<(), ApiError>>>(
         &self,
         operation: &'static str,

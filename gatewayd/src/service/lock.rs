@@ -270,8 +270,8 @@ impl LockService {
         let until = Instant::now() + Duration::from_millis(request.wait_ms);
         let (lease, timeout_ms) = (request.lease, request.timeout_ms);
         let key = key_of(&request.name, lease);
-        // LEASE-5: if a boundary lies between the ends of the queue, the put becomes a transaction across partitions. It
-        // then has a revision, and thus a token, that no other one has.
+        // LEASE-5: if a boundary lies between the ends of the queue, the put becomes a transaction across partitions.
+        // It then has a revision, and thus a token, that no other one has.
         let may_span = self.router.allows_spanning();
         let ends = if may_span { queue_range(&request.name).to_vec() } else { Vec::new() };
         // An existing key keeps its create_revision and thus its position. Only the request that last wrote it may
@@ -349,6 +349,24 @@ impl LockService {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::router::tests::{TestNode, split_view};
+    use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
+
+    #[tokio::test]
+    async fn lease_5_a_contender_joins_a_divided_queue_through_all_of_its_partitions() {
+        let (mut node, mut view) = (TestNode::new(Default::default()), split_view());
+        (view.groups[1].range.end, view.groups[2].range.start) = ("job/5".into(), "job/5".into());
+        node.consensus_sends(&FromConsensus::View(Box::new(view)));
+        let locks = node.services.locks.clone();
+        let request = v1::LockRequest { name: "job".into(), lease: 1, keep_place: true, ..Default::default() };
+        let (mut lock, mut groups) = (Box::pin(locks.lock(Caller::internal(), request)), Vec::new());
+        while groups.len() < 2 {
+            let ToConsensus::Propose { group, .. } = node.next_call(lock.as_mut()).await else { panic!() };
+            groups.push(group.0);
+        }
+        groups.sort_unstable();
+        assert_eq!(groups, [1, 2], "LEASE-5");
+    }
 
     #[test]
     fn lease_7_an_overwritten_key_keeps_its_place_as_long_as_it_keeps_its_token() {

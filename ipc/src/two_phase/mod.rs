@@ -1,8 +1,8 @@
 //! The coordinator of a transaction across partitions (ADR 70).
 //!
-//! It does no I/O and reads no clock, so gatewayd and the simulation's clients run the same code. A [`Coordinator`] makes
-//! one attempt. Its driver sends the commands of each [`Step`], reports their outcomes, and decides whether there is
-//! time for another attempt.
+//! It does no I/O and reads no clock, so gatewayd and the simulation's clients run the same code. A [`Coordinator`]
+//! makes one attempt. Its driver sends the commands of each [`Step`], reports their outcomes, and decides whether there
+//! is time for another attempt.
 //!
 //! **Invariant.** TXN-10: an attempt commits with the earliest deadline of its holds. Once its commit may have been
 //! logged, it neither releases them nor lets another attempt start.

@@ -1,8 +1,8 @@
 //! Divides a transaction into one part for each partition.
 //!
-//! A part is an ordinary transaction, with the comparisons and operations in their original order. A range is clipped to
-//! each partition. A take that crosses a boundary first only reads its candidates, and gets its delete and its put once
-//! the first of them is known.
+//! A part is an ordinary transaction, with the comparisons and operations in their original order. A range is clipped
+//! to each partition. A take that crosses a boundary first only reads its candidates, and gets its delete and its put
+//! once the first of them is known.
 
 use crate::wire::GroupId;
 use crate::wire::stable::command::{Item, Move, Op, Take, Txn};
@@ -76,7 +76,8 @@ pub fn home_key(txn: &Txn) -> Bytes {
     compared.or_else(|| Some(txn.ops().next()?.keys()?.0)).cloned().unwrap_or_default()
 }
 
-/// Returns the ranges that a transaction may read or write, sorted by their starts. They may overlap, and none is empty.
+/// Returns the ranges that a transaction may read or write, sorted by their starts. They may overlap, and none is
+/// empty.
 pub fn extent(txn: &Txn) -> Vec<(Bytes, Bytes)> {
     let mut ranges: Vec<_> = txn.compare.iter().map(|compare| key_as_range(&compare.key)).collect();
     for op in txn.ops() {

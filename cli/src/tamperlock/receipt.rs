@@ -10,9 +10,8 @@ use clap::Args;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_client::Connection;
 use mareedb_client::Repeat;
-use mareedb_trust::VerifyError;
 use mareedb_trust::evidence::Evidence;
-use mareedb_trust::receipt::OwnedWrite;
+use mareedb_trust::receipt::{OwnedWrite, Receipt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -61,8 +60,9 @@ impl PendingReceipt {
             )));
         }
         let saved = async {
-            let mut evidence = fetch::receipt(connection, None, revision, &writes[0].key).await?;
-            add_writes(&mut evidence, writes).map_err(|reason| fetch::invalid_response(connection, reason))?;
+            let found = fetch::receipt(connection, None, revision, &writes[0].key).await?;
+            let mut evidence = add_writes(connection, found, writes).await?;
+            evidence.verify().map_err(|reason| fetch::invalid_response(connection, reason))?;
             fetch::add_anchors(connection, &mut evidence).await?;
             target.write(&evidence)
         };
@@ -148,7 +148,8 @@ impl ReceiptCommand {
         // The user supplied the keys, so a mismatch does not prove that the node is faulty.
         if !writes.is_empty() {
             let options = if self.etcd { "--put or --delete" } else { "--key" };
-            add_writes(&mut evidence, writes).map_err(|reason| {
+            evidence = Box::pin(add_writes(connection, evidence, writes)).await?;
+            evidence.verify().map_err(|reason| {
                 Failure::ProofUnavailable(format!(
                     "{reason}\nFor a transaction, specify every key that it put or deleted with {options}.\n\
                      If you did, the node's data differs from its history. Run: maree-db-cli tamperlock seal"
@@ -157,16 +158,61 @@ impl ReceiptCommand {
         }
         fetch::add_anchors(connection, &mut evidence).await?;
         target.write(&evidence)?;
-        let claim = evidence.receipt.as_ref().map(Claim::new);
+        let claim = Claim::new(&evidence);
         Report::for_saved_file(SignedCheckpoint::new(&evidence), claim, target.path()).show(format)
     }
 }
 
-/// Adds the written keys and values to the receipt and verifies them.
-fn add_writes(evidence: &mut Evidence, writes: Vec<OwnedWrite>) -> Result<(), VerifyError> {
-    let receipt = evidence.receipt.as_mut().expect("the evidence was fetched as a receipt");
-    receipt.writes = Some(writes);
-    receipt.verify(&evidence.note.checkpoint)
+fn receipt_of(evidence: &mut Evidence) -> &mut Receipt {
+    evidence.receipt.as_mut().expect("the evidence was fetched as a receipt")
+}
+
+/// Adds the written keys and values to a receipt. If they are in several partitions, the result has a receipt from each.
+/// The caller must verify it.
+async fn add_writes(
+    connection: &Connection,
+    mut evidence: Evidence,
+    mut writes: Vec<OwnedWrite>,
+) -> Result<Evidence, Failure> {
+    receipt_of(&mut evidence).writes = Some(writes.clone());
+    if writes.len() == 1 || fetch::group_of(&evidence) == ETCD_GROUP || evidence.verify().is_ok() {
+        return Ok(evidence);
+    }
+    let revision = receipt_of(&mut evidence).revision;
+    writes.sort_by(|a, b| a.key.cmp(&b.key));
+    let mut parts = Vec::new();
+    while !writes.is_empty() {
+        let (part, count) = first_part(connection, revision, &writes).await?;
+        if parts.is_empty() && count == writes.len() {
+            return Ok(evidence);
+        }
+        let mut part = fetch::refresh_receipt(connection, part).await?;
+        receipt_of(&mut part).writes = Some(writes.drain(..count).collect());
+        parts.push(part);
+    }
+    let first = parts.remove(0);
+    Ok(Evidence { others: parts, ..first })
+}
+
+/// Returns the receipt for the first of the sorted `writes`, and the number of them that share its leaf. The current
+/// boundaries do not show that, because partitions may have been split since.
+async fn first_part(
+    connection: &Connection,
+    revision: u64,
+    writes: &[OwnedWrite],
+) -> Result<(Evidence, usize), Failure> {
+    let mut part = fetch::receipt(connection, None, revision, &writes[0].key).await?;
+    let (mut inside, mut outside) = (1, writes.len());
+    while inside < outside {
+        let middle = usize::midpoint(inside, outside);
+        let mut other = fetch::receipt(connection, None, revision, &writes[middle].key).await?;
+        if receipt_of(&mut other).data == receipt_of(&mut part).data {
+            inside = middle + 1;
+        } else {
+            outside = middle;
+        }
+    }
+    Ok((part, inside))
 }
 
 /// Returns the put or deletion that `revision` applied to a key. Reads an old version only if `current` is not

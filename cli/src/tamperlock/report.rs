@@ -8,7 +8,7 @@ use mareedb_api::rest::Decimal;
 use mareedb_trust::evidence::Evidence;
 use mareedb_trust::keys::{KeyChange, Keys};
 use mareedb_trust::note::VerifierKey;
-use mareedb_trust::receipt::{OwnedWrite, Receipt};
+use mareedb_trust::receipt::OwnedWrite;
 use serde::{Serialize, Serializer};
 use serde_json::json;
 use std::path::Path;
@@ -85,6 +85,9 @@ pub struct Comparison {
     /// Whether the chains have not grown since the file was saved.
     #[serde(skip)]
     is_newest: bool,
+    /// Whether the leaves of the file's receipt are among the proved entries.
+    #[serde(skip)]
+    has_leaves: bool,
 }
 
 /// The write that a receipt proves.
@@ -94,6 +97,9 @@ pub struct Claim {
     leaf: u64,
     #[serde(serialize_with = "in_base64")]
     writes: Option<Vec<OwnedWrite>>,
+    /// The number of partitions that it wrote to, if there are several. `leaf` is in the first.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partitions: Option<usize>,
     /// Whether the write's leaf is proved to be in the report's checkpoint.
     pub is_in_checkpoint: bool,
 }
@@ -142,8 +148,9 @@ impl MembershipChange {
 
 impl Comparison {
     /// Creates the result for a file. `proved` is the number of its entries proved to be a prefix of the current
-    /// history, and `current` is the total size of its chains now.
-    pub fn new(saved: &EvidenceFile, proved: u64, current: u64) -> Comparison {
+    /// history, and `current` is the total size of its chains now. `has_leaves` is whether the proved entries include
+    /// every leaf of its receipt.
+    pub fn new(saved: &EvidenceFile, proved: u64, current: u64, has_leaves: bool) -> Comparison {
         let sizes = saved.evidence.chains().map(|chain| chain.checkpoint().size);
         let size = sizes.fold(0, u64::saturating_add);
         Comparison {
@@ -151,6 +158,7 @@ impl Comparison {
             size,
             unchecked_entries: size - proved,
             is_newest: size == current,
+            has_leaves,
         }
     }
 
@@ -173,20 +181,27 @@ impl Comparison {
 }
 
 impl Claim {
-    /// Summarises a receipt that has been verified against the report's checkpoint.
-    pub fn new(receipt: &Receipt) -> Claim {
-        Claim {
+    /// Summarises the receipt, if there is one, of evidence that has been verified against the report's checkpoint.
+    pub fn new(evidence: &Evidence) -> Option<Claim> {
+        let receipt = evidence.receipt.as_ref()?;
+        let parts = || evidence.chains().filter_map(|chain| chain.receipt.as_ref());
+        let writes: Option<Vec<_>> = parts().map(|part| part.writes.clone()).collect();
+        Some(Claim {
             revision: Decimal(receipt.revision),
             leaf: receipt.leaf,
-            writes: receipt.writes.clone(),
+            writes: writes.map(|parts| parts.concat()),
+            partitions: Some(parts().count()).filter(|count| *count > 1),
             is_in_checkpoint: true,
-        }
+        })
     }
 
     fn lines(&self) -> Vec<String> {
         let mut first = format!("Revision {} is entry {}", self.revision, self.leaf);
         if !self.is_in_checkpoint {
             first.push_str(" of the receipt's own checkpoint, and was NOT CHECKED against the current history");
+        }
+        if let Some(count) = self.partitions {
+            first.push_str(&format!(". It wrote to {count} partitions"));
         }
         let Some(writes) = &self.writes else {
             return vec![first + ". The receipt does not include the written data."];
@@ -225,13 +240,11 @@ impl Report {
     }
 
     /// Adds a file, with its receipt if it has one.
-    pub fn add(&mut self, file: Comparison, receipt: Option<&Receipt>) {
+    pub fn add(&mut self, file: Comparison, evidence: &Evidence) {
         if file.unchecked_entries > 0 {
             self.verdict = Verdict::Partial;
         }
-        self.receipts.extend(
-            receipt.map(|receipt| Claim { is_in_checkpoint: receipt.leaf < file.proved(), ..Claim::new(receipt) }),
-        );
+        self.receipts.extend(Claim::new(evidence).map(|claim| Claim { is_in_checkpoint: file.has_leaves, ..claim }));
         self.files.push(file);
     }
 

@@ -93,11 +93,11 @@ fn target(path: PathBuf, since: Option<&EvidenceFile>) -> Result<OutputFile, Fai
 fn offline(receipt: &EvidenceFile, since: Option<&EvidenceFile>) -> Result<Report, Failure> {
     let mut report = Report::new(SignedCheckpoint::new(&receipt.evidence));
     report.is_offline = true;
-    report.receipts = Vec::from_iter(receipt.evidence.receipt.as_ref().map(Claim::new));
+    report.receipts = Vec::from_iter(Claim::new(&receipt.evidence));
     if let Some(since) = since {
-        let presented = receipt.evidence.checkpoint();
-        for chain in since.evidence.chains() {
-            let saved = chain.checkpoint();
+        let parts = || receipt.evidence.chains();
+        for (chain, part) in since.evidence.chains().flat_map(|chain| parts().map(move |part| (chain, part))) {
+            let (saved, presented) = (chain.checkpoint(), part.checkpoint());
             // Either checkpoint may be the newer one, so different sizes are not an error.
             if !saved.is_same_cluster(presented) || (&saved.origin, saved.size) == (&presented.origin, presented.size) {
                 chain.check_successor(presented).map_err(|reason| contradiction(since, &reason))?;
@@ -110,7 +110,7 @@ fn offline(receipt: &EvidenceFile, since: Option<&EvidenceFile>) -> Result<Repor
                  Omit --offline, or use a file from maree-db-cli tamperlock checkpoint FILE."
             )));
         };
-        check_signers(since, pinned, &receipt.evidence)?;
+        parts().try_for_each(|part| check_signers(since, pinned, part))?;
         report.keys_from = Some(since.path.display().to_string());
     }
     Ok(report)
@@ -145,12 +145,12 @@ async fn online(
     let pinned = files.iter().find_map(|saved| Some((saved, saved.evidence.keys.as_ref()?)));
     for saved in files {
         let compared = compare(connection, saved, &current, &mut failures).await;
-        report.add(compared, saved.evidence.receipt.as_ref());
+        report.add(compared, &saved.evidence);
         // Anyone can append a leaf to a genuine anchor. For an unchecked entry, only the signatures reveal a forgery.
         let is_unchecked =
             saved.evidence.receipt.is_some() && report.receipts.last().is_some_and(|it| !it.is_in_checkpoint);
         if let Some((pinning, keys)) = pinned.filter(|_| is_unchecked)
-            && keys.verify(&saved.evidence.note).is_err()
+            && saved.evidence.chains().any(|chain| keys.verify(&chain.note).is_err())
         {
             failures.push(Failure::ProofUnavailable(format!(
                 "the write in {} is among the pruned entries, and is not signed by a majority of the keys in \
@@ -212,17 +212,21 @@ async fn compare(
         Some((chain, current.checkpoint()))
     });
     let proofs = fetch::concurrently(pairs, async |(chain, current)| {
-        (proved_entries(connection, saved, chain, current).await, current.size)
+        (proved_entries(connection, saved, chain, current).await, current.size, chain.receipt.as_ref().map(|it| it.leaf))
     });
     let (mut proved, mut current_size) = (0u64, 0u64);
-    for (proof, size) in proofs.await {
+    let mut unproved_leaves = saved.evidence.chains().filter(|chain| chain.receipt.is_some()).count();
+    for (proof, size, leaf) in proofs.await {
         current_size = current_size.saturating_add(size);
         match proof {
-            Ok(entries) => proved = proved.saturating_add(entries),
+            Ok(entries) => {
+                proved = proved.saturating_add(entries);
+                unproved_leaves -= usize::from(leaf.is_some_and(|leaf| leaf < entries));
+            }
             Err(failure) => failures.push(failure),
         }
     }
-    Comparison::new(saved, proved, current_size)
+    Comparison::new(saved, proved, current_size, unproved_leaves == 0)
 }
 
 /// Returns how many entries of a saved chain are proved to be a prefix of the current history: all of them, or those up

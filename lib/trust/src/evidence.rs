@@ -8,6 +8,7 @@ use crate::merkle::verify_consistency;
 use crate::note::{Note, VerifierKey};
 use crate::receipt::Receipt;
 use crate::tiles::whole_tiles;
+use std::collections::BTreeSet;
 
 /// An earlier tree head, with the proof that it is a prefix of a checkpoint's tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +57,8 @@ pub struct Evidence {
     pub anchor: Option<Prefix>,
     /// The receipt, or `None` for a checkpoint file.
     pub receipt: Option<Receipt>,
-    /// The checkpoints of the other partitions. Their own `others` are empty.
+    /// The checkpoints of the other partitions. Their own `others` are empty. In the receipt of a transaction that wrote
+    /// to several partitions, these are the receipts of the other parts.
     pub others: Vec<Evidence>,
 }
 
@@ -83,6 +85,19 @@ impl Evidence {
     /// # Errors
     /// Returns the error of the first check that fails.
     pub fn verify(&self) -> Result<Vec<&VerifierKey>, VerifyError> {
+        let partitions = self.chains().filter(|chain| chain.receipt.is_some()).count();
+        let signers = self.verify_chain(partitions)?;
+        for other in &self.others {
+            other.verify_chain(partitions)?;
+        }
+        if partitions > 1 {
+            self.verify_parts()?;
+        }
+        Ok(signers)
+    }
+
+    /// Verifies one chain of a write to this many `partitions`.
+    fn verify_chain(&self, partitions: usize) -> Result<Vec<&VerifierKey>, VerifyError> {
         let signers = match &self.keys {
             Some(keys) => keys.verify(&self.note)?,
             None => Vec::new(),
@@ -91,12 +106,33 @@ impl Evidence {
             anchor.verify(self.checkpoint())?;
         }
         if let Some(receipt) = &self.receipt {
-            receipt.verify(self.checkpoint())?;
-        }
-        for other in &self.others {
-            other.verify()?;
+            receipt.verify_part(self.checkpoint(), partitions)?;
         }
         Ok(signers)
+    }
+
+    /// TXN-11: verifies that the receipts are different parts of one transaction. Each leaf records how many parts there
+    /// are, and no two such transactions of a cluster have the same revision, so none is missing.
+    fn verify_parts(&self) -> Result<(), VerifyError> {
+        let (mut parts, mut first_revision) = (BTreeSet::new(), None);
+        for (chain, receipt) in self.chains().filter_map(|chain| Some((chain, chain.receipt.as_ref()?))) {
+            let (own, other) = (self.checkpoint(), chain.checkpoint());
+            if !own.is_same_cluster(other) {
+                return Err(VerifyError::OtherOrigin { expected: own.origin.clone(), found: other.origin.clone() });
+            }
+            if let Some(keys) = &self.keys {
+                keys.verify(&chain.note)?;
+            }
+            let revision = *first_revision.get_or_insert(receipt.revision);
+            if receipt.revision != revision {
+                return Err(VerifyError::OtherRevision { expected: revision, found: receipt.revision });
+            }
+            // After a split, two chains have the same leaf.
+            if !parts.insert(receipt.data.writes) {
+                return Err(VerifyError::OtherWrites { revision });
+            }
+        }
+        Ok(())
     }
 
     /// Runs the checks that need no proof: `later` must be for the same tree, must not be smaller, and must have the

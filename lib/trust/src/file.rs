@@ -14,8 +14,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Maximum file size in bytes. It fits the largest transaction in base64.
 pub const FILE_BYTES_MAX: usize = 32 << 20;
-/// The only supported format version. REST API responses have no version and are read as this one.
+/// The format version of most files. REST API responses have no version and are read as this one.
 const VERSION: u64 = 1;
+/// The version of a receipt with `parts`, which a program must not ignore.
+const PARTS_VERSION: u64 = 2;
 
 /// The fields that are parsed first, to decide whether the rest of the file is supported.
 #[derive(Deserialize)]
@@ -28,8 +30,8 @@ struct Header {
 /// The JSON document. Unknown fields are ignored, because REST API responses may gain new ones.
 #[derive(Serialize, Deserialize)]
 struct Document {
-    #[serde(skip_deserializing)]
-    version: u64,
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    version: Option<u64>,
     checkpoint: String,
     keys: Vec<String>,
     voters: u32,
@@ -47,6 +49,9 @@ struct Document {
     path: Option<Vec<Base64<Hash>>>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     others: Vec<Chain>,
+    /// The receipts of the other partitions that a transaction wrote to.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    parts: Vec<Document>,
 }
 
 /// The fields that a file stores for each chain.
@@ -108,25 +113,15 @@ impl Evidence {
 
     /// Serialises the evidence as JSON, or as a bare note if no keys are pinned.
     pub fn to_file(&self) -> String {
-        let Some(own) = Chain::from_evidence(self) else {
+        let Some(own) = Document::from_chain(self) else {
             return self.note.to_string();
         };
-        let write =
-            |written: &OwnedWrite| Write { key: Base64(written.key.clone()), value: written.value.clone().map(Base64) };
-        let receipt = self.receipt.as_ref();
-        let writes = receipt.and_then(|receipt| receipt.writes.as_ref());
+        let (parts, others): (Vec<_>, Vec<_>) = self.others.iter().partition(|other| other.receipt.is_some());
         let document = Document {
-            version: VERSION,
-            checkpoint: own.checkpoint,
-            keys: own.keys,
-            voters: own.voters,
-            anchor: own.anchor,
-            revision: receipt.map(|receipt| Decimal(receipt.revision)),
-            writes: writes.map(|writes| writes.iter().map(write).collect()),
-            leaf: receipt.map(|receipt| receipt.leaf),
-            data: receipt.map(|receipt| Base64(receipt.data.encode().into())),
-            path: receipt.map(|receipt| encoded(&receipt.path)),
-            others: self.others.iter().filter_map(Chain::from_evidence).collect(),
+            version: Some(if parts.is_empty() { VERSION } else { PARTS_VERSION }),
+            others: others.into_iter().filter_map(Chain::from_evidence).collect(),
+            parts: parts.into_iter().filter_map(Document::from_chain).collect(),
+            ..own
         };
         serde_json::to_string_pretty(&document).expect("the document is always serialisable") + "\n"
     }
@@ -138,40 +133,78 @@ fn from_json(text: &str) -> Result<Evidence, Malformed> {
     if header.remedy.is_some() {
         return Err(Malformed::new("the file contains an error message from a node"));
     }
-    if let Some(version) = header.version.filter(|&version| version != VERSION) {
-        let reason = format!("the file has version {version}, but this program supports only version {VERSION}");
+    if let Some(version) = header.version.filter(|version| ![VERSION, PARTS_VERSION].contains(version)) {
+        let reason = format!(
+            "the file has version {version}, but this program supports only versions {VERSION} and {PARTS_VERSION}"
+        );
         return Err(Malformed::new(reason));
     }
-    let document: Document = serde_json::from_str(text).map_err(json_error)?;
-    let written = |write: Write| OwnedWrite { key: write.key.0, value: write.value.map(|value| value.0) };
-    let (revision, writes) = (document.revision, document.writes);
-    let receipt = match (document.leaf, document.data, document.path) {
-        (Some(leaf), Some(data), Some(path)) => {
-            let unknown = || Malformed::new("data: unknown leaf format");
-            let data = Leaf::decode(&data.0).ok_or_else(unknown)?;
-            Some(Receipt {
-                revision: revision.map_or(data.revision, |revision| revision.0),
-                writes: writes.map(|writes| writes.into_iter().map(written).collect()),
-                leaf,
-                data,
-                path: decoded(path),
-            })
-        }
-        (None, None, None) if revision.is_none() && writes.is_none() => None,
-        _ => return Err(Malformed::new("a receipt needs leaf, data and path")),
-    };
-    if receipt.is_some() && !document.others.is_empty() {
-        return Err(Malformed::new("a receipt covers one chain and must not have an 'others' field"));
+    let mut document: Document = serde_json::from_str(text).map_err(json_error)?;
+    let parts = std::mem::take(&mut document.parts);
+    if parts.is_empty() == (header.version == Some(PARTS_VERSION)) {
+        return Err(Malformed::new(format!("a file has version {PARTS_VERSION} if and only if it has 'parts'")));
     }
-    let own = Chain {
-        checkpoint: document.checkpoint,
-        keys: document.keys,
-        voters: document.voters,
-        anchor: document.anchor,
-    };
-    let others =
-        document.others.into_iter().map(|other| other.into_evidence().map_err(|reason| reason.within("others")));
-    Ok(Evidence { receipt, others: others.collect::<Result<_, _>>()?, ..own.into_evidence()? })
+    let mut evidence = document.into_evidence()?;
+    for part in parts {
+        if evidence.receipt.is_none() || part.leaf.is_none() || !part.parts.is_empty() {
+            return Err(Malformed::new("a file with 'parts' must be a receipt, and each part a single receipt"));
+        }
+        evidence.others.push(part.into_evidence().map_err(|reason| reason.within("parts"))?);
+    }
+    Ok(evidence)
+}
+
+impl Document {
+    /// Converts one chain's evidence with its receipt. Returns `None` if it pins no keys.
+    fn from_chain(evidence: &Evidence) -> Option<Document> {
+        let own = Chain::from_evidence(evidence)?;
+        let write =
+            |written: &OwnedWrite| Write { key: Base64(written.key.clone()), value: written.value.clone().map(Base64) };
+        let receipt = evidence.receipt.as_ref();
+        let writes = receipt.and_then(|receipt| receipt.writes.as_ref());
+        Some(Document {
+            version: None,
+            checkpoint: own.checkpoint,
+            keys: own.keys,
+            voters: own.voters,
+            anchor: own.anchor,
+            revision: receipt.map(|receipt| Decimal(receipt.revision)),
+            writes: writes.map(|writes| writes.iter().map(write).collect()),
+            leaf: receipt.map(|receipt| receipt.leaf),
+            data: receipt.map(|receipt| Base64(receipt.data.encode().into())),
+            path: receipt.map(|receipt| encoded(&receipt.path)),
+            others: Vec::new(),
+            parts: Vec::new(),
+        })
+    }
+
+    /// Converts everything but `parts`.
+    fn into_evidence(self) -> Result<Evidence, Malformed> {
+        let written = |write: Write| OwnedWrite { key: write.key.0, value: write.value.map(|value| value.0) };
+        let (revision, writes) = (self.revision, self.writes);
+        let receipt = match (self.leaf, self.data, self.path) {
+            (Some(leaf), Some(data), Some(path)) => {
+                let unknown = || Malformed::new("data: unknown leaf format");
+                let data = Leaf::decode(&data.0).ok_or_else(unknown)?;
+                Some(Receipt {
+                    revision: revision.map_or(data.revision, |revision| revision.0),
+                    writes: writes.map(|writes| writes.into_iter().map(written).collect()),
+                    leaf,
+                    data,
+                    path: decoded(path),
+                })
+            }
+            (None, None, None) if revision.is_none() && writes.is_none() => None,
+            _ => return Err(Malformed::new("a receipt needs leaf, data and path")),
+        };
+        if receipt.is_some() && !self.others.is_empty() {
+            return Err(Malformed::new("a receipt covers one chain and must not have an 'others' field"));
+        }
+        let own = Chain { checkpoint: self.checkpoint, keys: self.keys, voters: self.voters, anchor: self.anchor };
+        let others =
+            self.others.into_iter().map(|other| other.into_evidence().map_err(|reason| reason.within("others")));
+        Ok(Evidence { receipt, others: others.collect::<Result<_, _>>()?, ..own.into_evidence()? })
+    }
 }
 
 impl Chain {

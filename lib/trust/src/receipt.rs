@@ -3,7 +3,7 @@
 use crate::checkpoint::Checkpoint;
 use crate::error::VerifyError;
 use crate::hash::Hash;
-use crate::leaf::{Kind, Leaf, Write, writes_root};
+use crate::leaf::{Kind, Leaf, MARKER_KEY, Write, marker, writes_root};
 use crate::merkle::verify_inclusion;
 
 /// An owned [`Write`]: a put, or the deletion of an existing key.
@@ -43,12 +43,19 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// Verifies the receipt against a checkpoint. The caller must verify the checkpoint's signatures.
+    /// Verifies the receipt against a checkpoint. The caller must verify the checkpoint's signatures. A part of a
+    /// transaction that wrote to several partitions verifies only with the others, in
+    /// [`Evidence::verify`](crate::evidence::Evidence::verify).
     ///
     /// # Errors
     /// Returns an error if the leaf is not in the tree or does not match the write. [`VerifyError::OtherWrites`] is
     /// returned only if all other checks pass.
     pub fn verify(&self, checkpoint: &Checkpoint) -> Result<(), VerifyError> {
+        self.verify_part(checkpoint, 1)
+    }
+
+    /// Verifies the receipt as that of one of a write's `partitions` (TXN-11).
+    pub(crate) fn verify_part(&self, checkpoint: &Checkpoint, partitions: usize) -> Result<(), VerifyError> {
         let (leaf, revision) = (self.leaf, self.revision);
         let tree = (checkpoint.size, &checkpoint.root);
         verify_inclusion((leaf, &self.data.hash()), tree, &self.path)
@@ -60,11 +67,13 @@ impl Receipt {
             let (expected, found) = (revision, self.data.revision);
             return Err(VerifyError::OtherRevision { expected, found });
         }
-        match &self.writes {
-            Some(writes) if writes_root(writes.iter().map(OwnedWrite::as_write)) != self.data.writes => {
-                Err(VerifyError::OtherWrites { revision })
-            }
-            _ => Ok(()),
-        }
+        let count = marker(u32::try_from(partitions).unwrap_or(u32::MAX));
+        let marker = (partitions > 1).then_some(Write { key: MARKER_KEY, value: Some(&count[..]) });
+        // A marker among the writes would pass one part off as the whole.
+        let matches = self.writes.as_ref().map_or(marker.is_none(), |writes| {
+            writes.iter().all(|write| write.key != MARKER_KEY)
+                && writes_root(writes.iter().map(OwnedWrite::as_write).chain(marker)) == self.data.writes
+        });
+        matches.then_some(()).ok_or(VerifyError::OtherWrites { revision })
     }
 }

@@ -44,11 +44,13 @@ pub fn run(bytes: &[u8]) {
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut evidence = Evidence::from_file(RECEIPT).expect("the sample file should parse");
     let receipt = evidence.receipt.take().expect("the sample file should have a receipt");
+    let part = Evidence { receipt: Some(receipt.clone()), ..evidence.clone() };
     let keys = evidence.keys.as_ref().expect("the sample file should have keys");
     vec![
         RECEIPT.into(),
         evidence.to_file().into(),
         Evidence { others: vec![evidence.clone()], ..evidence.clone() }.to_file().into(),
+        Evidence { others: vec![part.clone()], ..part }.to_file().into(),
         evidence.note.to_string().into(),
         keys.all()[0].to_string().into(),
         receipt.data.encode().into(),

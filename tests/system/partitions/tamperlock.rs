@@ -1,10 +1,12 @@
 //! Tests receipts, checkpoints, seals and rebuilds for partitions that are split and moved.
 
 use super::spread::are_fully_replicated;
-use super::{await_partitions, client_at, run_ok};
-use crate::support::{TIMEOUT, TestCluster, put_file, server_with_faults, test_cluster, test_cluster_of};
+use super::{await_partitions, cli, client_at, run_ok};
+use crate::support::{TIMEOUT, TestCluster, healthy, put_file, server_with_faults, test_cluster, test_cluster_of};
 use mareedb_api::ErrorCode;
 use mareedb_client::prefix;
+use mareedb_testbed::tls::Protection;
+use serde_json::json;
 use tokio::time::timeout;
 
 /// Starts five nodes with three replicas per partition, so that a majority of a partition's replicas can move.
@@ -63,6 +65,45 @@ async fn proofs_remain_valid_after_a_partition_moves() {
     assert!(sealed.contains(&format!("Group {id}: root")), "{sealed}");
     let rebuilt = run_ok(former_voter, &["tamperlock", "rebuild", &voters[2], "--limit", "1m"]);
     assert!(rebuilt.contains(&format!("Group {id}: {} was rebuilt", voters[2])), "{rebuilt}");
+}
+
+/// TXN-11
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_receipt_proves_all_parts_of_a_transaction() {
+    let testbed = healthy(test_cluster(3, "").protected_by(Protection::Users)).await;
+    let (node, dir) = (&testbed.cluster.nodes[0], tempfile::tempdir().unwrap());
+    let [txn, history, whole, later, fenced, partial] = ["txn", "history", "whole", "later", "fenced", "partial"]
+        .map(|name| dir.path().join(name).display().to_string());
+    run_ok(node, &["partition", "split", "g", "m", "t"]);
+    run_ok(node, &["tamperlock", "checkpoint", &history]);
+    let run_txn = |keys: &[&str], receipt: &str| {
+        // The second partition is only compared, and the last one deletes nothing.
+        let puts = keys.iter().map(|key| json!({"put": {"key": key, "value": "1"}}));
+        let success = Vec::from_iter(puts.chain([json!({"delete": {"key": "z"}})]));
+        let compare = [json!({"key": "h", "target": "version", "op": "==", "value": 0})];
+        std::fs::write(&txn, json!({"compare": compare, "success": success}).to_string()).unwrap();
+        run_ok(node, &["txn", &txn, "--receipt", receipt]);
+        serde_json::from_slice::<serde_json::Value>(&std::fs::read(receipt).unwrap()).unwrap()
+    };
+    let mut file = run_txn(&["n", "a", "c", "o"], &whole);
+    assert_eq!(run_txn(&["b"], &fenced)["version"], 1);
+
+    // Two partitions now have the leaf of the first part.
+    run_ok(node, &["partition", "split", "b"]);
+    run_ok(node, &["tamperlock", "receipt", &later, "--key", "a", "--key", "c", "--key", "n", "--key", "o"]);
+    for receipt in [&whole, &later] {
+        let verify = ["tamperlock", "verify", "--receipt", receipt, "--since", &history, "--offline"];
+        for arguments in [&verify[..4], &verify[..6], &verify] {
+            let text = run_ok(node, arguments);
+            assert!(text.contains("2 partitions:\n  put a = 1\n  put c = 1\n  put n = 1\n  put o = 1\n"), "{text}");
+        }
+    }
+    let (_, text) = cli(node, &["tamperlock", "receipt", &partial, "--key", "n", "--key", "o"]);
+    assert!(text.contains("specify every key"), "{text}");
+    file.as_object_mut().unwrap().retain(|name, _| name != "parts" && name != "version");
+    std::fs::write(&partial, file.to_string()).unwrap();
+    let (_, text) = cli(node, &["tamperlock", "verify", "--receipt", &partial, "--offline"]);
+    assert!(text.contains("did not write exactly these keys"), "TXN-11: {text}");
 }
 
 /// WATCH-6

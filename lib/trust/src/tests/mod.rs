@@ -3,6 +3,7 @@
 mod evidence;
 mod format;
 mod notes;
+mod transactions;
 mod trees;
 
 use crate::checkpoint::{Checkpoint, chain_origin};

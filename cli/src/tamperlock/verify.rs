@@ -212,7 +212,11 @@ async fn compare(
         Some((chain, current.checkpoint()))
     });
     let proofs = fetch::concurrently(pairs, async |(chain, current)| {
-        (proved_entries(connection, saved, chain, current).await, current.size, chain.receipt.as_ref().map(|it| it.leaf))
+        (
+            proved_entries(connection, saved, chain, current).await,
+            current.size,
+            chain.receipt.as_ref().map(|it| it.leaf),
+        )
     });
     let (mut proved, mut current_size) = (0u64, 0u64);
     let mut unproved_leaves = saved.evidence.chains().filter(|chain| chain.receipt.is_some()).count();

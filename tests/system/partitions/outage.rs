@@ -175,6 +175,46 @@ async fn a_cluster_that_loses_three_of_five_nodes_is_recovered_group_by_group() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transactions_that_wait_for_a_lost_partition_are_shown_and_finished_when_it_returns() {
+    const WRITERS: usize = 16;
+    let mut testbed = restored_layout(test_cluster(5, "").protected_by(Protection::Users)).await;
+    let nodes = &mut testbed.cluster.nodes;
+    run_ok(&nodes[0], &["partition", "move", "2", "--leader", "node4"]);
+    let (client, (committed, mut commits)) = (client_at(&nodes[0]), tokio::sync::mpsc::unbounded_channel());
+    // A round deletes only decisions that have been applied, and adds others, so some are always undelivered.
+    let mut writers = tokio::task::JoinSet::new();
+    for writer in 0..WRITERS {
+        let (client, committed) = (client.clone(), committed.clone());
+        writers.spawn(async move {
+            for value in (0..u32::MAX).map(|value| value.to_string()) {
+                let txn = client.txn().put(format!("n{writer}"), value.clone()).put(format!("u{writer}"), value);
+                let _ = committed.send(txn.await.is_ok());
+            }
+        });
+    }
+    for _ in 0..4 * WRITERS {
+        assert_eq!(commits.recv().await, Some(true));
+    }
+    nodes[3..].iter_mut().for_each(|node| node.kill9().unwrap());
+    writers.shutdown().await;
+
+    await_output(&nodes[1], &["cluster", "status"], "TRANSACTIONS_WAITING").await;
+    await_partitions(&nodes[1], "waiting", |all| all[1].waiting_transactions > 0).await;
+    await_output(&nodes[1], &["partition", "recover", "2"], "Any transaction across partitions after revision").await;
+    client.put("z", "other keys are not held").await.unwrap();
+
+    nodes[3].start().unwrap();
+    let is_resolved =
+        |all: &[PartitionStatus]| all.iter().all(|it| it.leader.is_some() && it.waiting_transactions == 0);
+    await_partitions(&nodes[1], "no waiting transaction", is_resolved).await;
+    for writer in 0..WRITERS {
+        let items = [client.get(format!("n{writer}")).await, client.get(format!("u{writer}")).await];
+        let [lost, other] = items.map(|item| item.unwrap().map(|item| item.mod_revision));
+        assert_eq!(lost, other, "TXN-1");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn part_9_a_follower_shows_no_leader_that_has_lost_its_majority() {
     let mut testbed = healthy(test_cluster(5, "")).await;
     let nodes = &mut testbed.cluster.nodes;

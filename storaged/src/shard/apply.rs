@@ -219,5 +219,5 @@ fn apply_entries(
         let new = from.saturating_sub(next).min(entries.len() as u64);
         shared.status_page.add(Gauge::Applied, new);
     }
-    Ok(StorageResponse::Applied { applied: upto, outcomes })
+    Ok(StorageResponse::Applied { applied: upto, outcomes, holds: shared.store.hold_status(group) })
 }

@@ -274,6 +274,18 @@ pub(super) fn read_one(shared: &Shared, disk: &dyn Disk, job: ReadJob) -> Result
                     shared.respond(number, status.map(StorageResponse::ChainStatus));
                     return Ok(());
                 }
+                StorageRequest::Decisions { after } => {
+                    let page = shared.store.decisions(after);
+                    shared.respond(
+                        number,
+                        page.map(|(applied, decisions)| StorageResponse::Decisions { applied, decisions }),
+                    );
+                    return Ok(());
+                }
+                StorageRequest::Holds { group } => {
+                    shared.respond(number, shared.store.open_holds(group).map(StorageResponse::Holds));
+                    return Ok(());
+                }
                 _ => return Err(ExitReason::internal("the read thread received an unexpected request")),
             };
             shared.responder.respond(number, body);
@@ -340,6 +352,8 @@ fn snapshot(store: &Store, body: StorageRequest) -> Result<StorageResponse, Stor
         }
         StorageRequest::Apply { .. }
         | StorageRequest::Partitions
+        | StorageRequest::Decisions { .. }
+        | StorageRequest::Holds { .. }
         | StorageRequest::CloneFromParent { .. }
         | StorageRequest::ChainStatus { .. }
         | StorageRequest::Chain { .. }

@@ -14,6 +14,11 @@
 //! | `j` | lease, user key | empty (index of the leased keys whose `on_expiry` put writes another key) |
 //! | `w` | user key | [target](super::apply::expiry_targets) of the `on_expiry` puts of ending leases |
 //! | `x` | expiry clock time, then 0 and a user key or 1 and a lease | empty (expiry index) |
+//! | `y` | user key | time to which the key's `x` pair was [postponed](super::apply::expiry_elsewhere) |
+//! | `p` | transaction, chunk number | chunk of a [hold](super::records::holds) |
+//! | `u` | | claims of the commands that wait for holds |
+//! | `q` | partition, revision | [decision](super::apply::two_phase::rounds) of the meta group |
+//! | `n` | partition | revision of its last deleted decision |
 //! | `f` | | oldest revision readable on this replica, if its state was received without history |
 //! | `i` | idempotency key or slot | fingerprint, time, original outcome, a slot's last sequence number |
 //! | `e` | logged time, idempotency key | expiry index for `i`: empty, or the time until which a signature is valid |
@@ -29,7 +34,8 @@
 //! 0x00 0x01.
 
 use mareedb_config::bounds;
-use mareedb_ipc::wire::{RandomId, Revision};
+use mareedb_ipc::wire::stable::two_phase::TxnId;
+use mareedb_ipc::wire::{GroupId, RandomId, Revision};
 
 /// Maximum length of a native key under any settings. A longer etcd key is a long key (ADR 65).
 pub(super) const KEY_BYTES_MAX: usize = bounds::KEY_BYTES_MAX;
@@ -58,6 +64,8 @@ pub(super) fn bound_bytes_max(is_etcd: bool) -> usize {
 pub(super) const STATE_RECORD: &[u8] = b"s-state";
 /// Key of the oldest revision that can be read after a sealed snapshot.
 pub(super) const FLOOR: &[u8] = b"f";
+/// Key of the claims.
+pub(super) const CLAIMS: &[u8] = b"u";
 /// Key of the format level, which is the first pair of a snapshot. It sorts before all tree keys.
 pub(super) const LEVEL: &[u8] = b"L";
 
@@ -290,6 +298,36 @@ pub(super) fn parse_due(bytes: &[u8]) -> Option<(u64, Due<'_>)> {
     Some((u64::from_be_bytes(*at_ms), target))
 }
 
+pub(super) fn postponed(key: &[u8]) -> Vec<u8> {
+    joined(b'y', key, &[])
+}
+
+pub(super) fn hold(id: TxnId, chunk: u32) -> Vec<u8> {
+    joined(b'p', &id.0.0.to_be_bytes(), &chunk.to_be_bytes())
+}
+
+pub(super) fn parse_hold(bytes: &[u8]) -> Option<TxnId> {
+    let (id, chunk) = bytes.strip_prefix(b"p")?.split_first_chunk::<16>()?;
+    (chunk.len() == 4).then(|| TxnId(RandomId(u128::from_be_bytes(*id))))
+}
+
+pub(super) fn decision(group: GroupId, revision: Revision) -> Vec<u8> {
+    joined(b'q', &group.0.to_be_bytes(), &revision.0.to_be_bytes())
+}
+
+pub(super) fn parse_decision(bytes: &[u8]) -> Option<(GroupId, Revision)> {
+    let (group, revision) = bytes.strip_prefix(b"q")?.split_first_chunk::<4>()?;
+    Some((GroupId(u32::from_be_bytes(*group)), Revision(u64::from_be_bytes(revision.try_into().ok()?))))
+}
+
+pub(super) fn delivered(group: GroupId) -> Vec<u8> {
+    joined(b'n', &group.0.to_be_bytes(), &[])
+}
+
+pub(super) fn parse_delivered(bytes: &[u8]) -> Option<GroupId> {
+    Some(GroupId(u32::from_be_bytes(bytes.strip_prefix(b"n")?.try_into().ok()?)))
+}
+
 pub(super) fn idempotency(key: &str) -> Vec<u8> {
     joined(b'i', key.as_bytes(), &[])
 }
@@ -397,6 +435,7 @@ mod tests {
         #[test]
         fn hostile_keys_are_parsed_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
             let _ = (parse_history(&bytes), superseded_at(&bytes));
+            let _ = (parse_hold(&bytes), parse_decision(&bytes), parse_delivered(&bytes));
             let _ = parse_garbage(&bytes);
             let _ = parse_expiry(&bytes);
             let _ = parse_session(&bytes);

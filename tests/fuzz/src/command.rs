@@ -12,8 +12,11 @@ use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::stable::local_query::{ChangesQuery, Detail, Filter, LocalQuery, LocalQueryKind, Position};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
+use mareedb_ipc::wire::stable::partition::Split;
 use mareedb_ipc::wire::stable::restore::{Record, Replacement, RestoreStep};
 use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, Head};
+use mareedb_ipc::wire::stable::ticket::Ticket;
+use mareedb_ipc::wire::stable::two_phase::{Commit, Hold, Round, TxnId};
 use mareedb_ipc::wire::tamperlock::ChainQuery;
 use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision};
 use mareedb_storaged::state::{Store, StoreOptions};
@@ -46,6 +49,8 @@ pub(crate) enum Step {
     QueryLocal(LocalQueryKind),
     /// As the first step, selects the etcd group instead of a partition.
     Etcd,
+    /// Applies a command after this many milliseconds, with a ticket of that time.
+    Ticketed(u32, Command),
 }
 
 pub(crate) fn open(dir: &Path) -> Store {
@@ -78,6 +83,9 @@ pub(crate) fn make_plausible(mut command: Command) -> Command {
                 *epoch = 1;
             }
         }
+        Command::Hold(hold) => hold.origin.session.0 %= 4,
+        // A group stops when its revisions are exhausted.
+        Command::Finish { decision, .. } => decision.revision.0 %= 1 << 63,
         // An unknown format level would make the node exit.
         Command::Raise { level } => *level %= LEVEL + 1,
         _ => {}
@@ -124,6 +132,12 @@ pub fn run(mut bytes: &[u8]) {
                 let command = encode_command(&make_plausible(command));
                 let stamp = Stamp { revision: Revision::from_unix_ms(ms), elapsed_ms: delay_ms };
                 EntryBody::Normal(stamp.prepend_to(&command))
+            }
+            Step::Ticketed(delay_ms, command) => {
+                ms += u64::from(delay_ms);
+                let (revision, command) = (Revision::from_unix_ms(ms), encode_command(&make_plausible(command)));
+                let ticket = Ticket { revision, term, after: Revision(0) };
+                EntryBody::Normal(Stamp { revision, elapsed_ms: delay_ms }.prepend_with(Some(ticket), &command))
             }
             // Avoid the highest revisions, because a group stops when its revisions are exhausted.
             Step::At(revision, command) => {
@@ -379,6 +393,52 @@ fn etcd_steps() -> Vec<Step> {
     steps
 }
 
+/// Returns steps that decide a transaction as the meta group does, and then hold and finish parts as a partition does.
+fn two_phase_steps() -> Vec<Step> {
+    let origin = |sequence| SessionRef { session: RandomId(1), sequence, low_water: 1 };
+    let id = |number: u64| TxnId(RandomId(number.into()));
+    let hold = |number, part| {
+        let idempotency = Some(IdempotencyKey { key: format!("k{number}"), fingerprint: 5 });
+        let (by, [replaces, exclusive, waits, is_expiry]) = (String::new(), [false, false, true, false]);
+        let (origin, id) = (origin(number), id(number));
+        let hold = Hold { origin, id, part, by, idempotency, result: None, replaces, exclusive, waits, is_expiry };
+        Command::Hold(Box::new(hold))
+    };
+    let commit = Commit {
+        origin: origin(1),
+        id: id(2),
+        succeeded: true,
+        participants: vec![GROUP, GroupId(2)],
+        writers: vec![GROUP, GroupId(2)],
+        deadline: Revision::from_unix_ms(1_000),
+        result: None,
+    };
+    let decision = commit.decisions(Revision::from_unix_ms(20)).map(|(_, it)| Box::new(it)).next();
+    let decision = decision.expect("the commit has participants");
+    let round = |commits, delivered| Command::Round(Box::new(Round { commits, delivered }));
+    let first = [
+        Command::Raise { level: LEVEL },
+        Command::OpenSession { session: RandomId(1), node: NodeId(1) },
+        round(vec![commit], Vec::new()),
+        round(Vec::new(), vec![(GROUP, Revision::from_unix_ms(9))]),
+        Command::BeginSplit(Box::new(Split { at: key("zz"), child: GroupId(2), members: Bytes::new() })),
+        Command::EndSplit { child: GroupId(2) },
+    ];
+    let parts = (2..).zip(txns()).map(|(number, part)| hold(number, part));
+    let mut steps = Vec::from_iter(first.into_iter().chain(parts).map(|command| Step::Ticketed(1, command)));
+    steps.extend([
+        Step::Ticketed(1, write(9, None, put("a", "blocked").into())),
+        Step::Reopen,
+        Step::Apply(1, Command::Finish { decision, after: Revision(0) }),
+        Step::Ticketed(200, hold(10, put("b", "released").into())),
+        Step::Apply(1, Command::Release { id: id(10) }),
+        Step::Ticketed(1, hold(11, put("c", "expires").into())),
+        Step::Apply(1, Command::Seal),
+        Step::Ticketed(2_000, Command::Tick),
+    ]);
+    steps
+}
+
 pub fn seeds() -> Vec<Vec<u8>> {
     let session = || Command::OpenSession { session: RandomId(1), node: NodeId(1) };
     let writes = |idempotency: Option<&'static str>, delay_ms: u32| {
@@ -415,5 +475,5 @@ pub fn seeds() -> Vec<Vec<u8>> {
     chained.extend([Step::Apply(1, Command::Seal), Step::Blanks(255)]);
     chained.extend([Step::Reopen, Step::Apply(1, Command::Seal)]);
     chained.extend(chain_queries().map(Step::QueryChain));
-    [plain, ruled, short, chained, steps_of_level_3(), etcd_steps()].map(|it| stream(&it)).into()
+    [plain, ruled, short, chained, steps_of_level_3(), etcd_steps(), two_phase_steps()].map(|it| stream(&it)).into()
 }

@@ -255,7 +255,11 @@ pub fn seeds() -> Vec<Vec<u8>> {
             dropped: Vec::new(),
         },
         response(StorageResponse::Log { entries }),
-        response(StorageResponse::Applied { applied: at, outcomes: vec![(2, Bytes::from_static(b"\0"))] }),
+        response(StorageResponse::Applied {
+            applied: at,
+            outcomes: vec![(2, Bytes::from_static(b"\0"))],
+            holds: Default::default(),
+        }),
         response(StorageResponse::Chunk(chunk)),
         response(StorageResponse::Opened { snapshot: install, meta }),
     ];

@@ -392,6 +392,52 @@ fn imports_of_level_5() {
 }
 
 #[test]
+fn transactions_across_partitions() {
+    use super::command::{as_commit, encode_command};
+    use super::two_phase::{Branch, Commit, Held, Hold, Round, TxnId};
+    let (origin, id) = (SessionRef { session: RandomId(3), sequence: 5, low_water: 4 }, TxnId(RandomId(9)));
+    let result = Some(TxnResult { succeeded: true, revision: Revision(6), results: vec![OpResult::Put] });
+    let hold = Hold {
+        origin,
+        id,
+        part: Op::Get { key: letter("k") }.into(),
+        by: "u".into(),
+        idempotency: Some(IdempotencyKey { key: "i".into(), fingerprint: 7 }),
+        result: result.clone(),
+        replaces: true,
+        exclusive: false,
+        waits: true,
+        is_expiry: false,
+    };
+    let (participants, writers) = (vec![GroupId(2), GroupId(1)], vec![GroupId(1)]);
+    let commit = Commit { origin, id, succeeded: true, participants, writers, deadline: Revision(8), result };
+    let [home, other] = [0, 1].map(|at| Box::new(commit.decisions(Revision(7)).nth(at).unwrap().1));
+    let round = Round { commits: vec![commit.clone()], delivered: vec![(GroupId(2), Revision(3))] };
+    assert_eq!(as_commit(&encode_command(&Command::Commit(Box::new(commit.clone())))), Some(commit.clone()));
+    assert_encodings(vec![
+        (Command::Hold(Box::new(hold)), "0e 030504 09 00 0102016b 00 0175 01016907 0101060100 01 00 01 00"),
+        (Command::Release { id }, "0f 09"),
+        (Command::Commit(Box::new(commit)), "10 030504 09 01 020201 0101 08 0101060100"),
+        (Command::Round(Box::new(round)), "11 01 030504 09 01 020201 0101 08 0101060100 01 0203"),
+        (Command::Finish { decision: home, after: Revision(2) }, "12 07 09 01 0101 0101060100 02"),
+        (Command::Finish { decision: other, after: Revision(0) }, "12 07 09 01 0101 00 00"),
+    ]);
+    let held =
+        |success, failure| Outcome::Held(Box::new(Held { deadline: Revision(8), succeeded: true, success, failure }));
+    assert_encodings(vec![
+        (Outcome::Blocked { key: letter("k") }, "12 016b"),
+        (held(Branch::Done(vec![OpResult::Put]), Branch::Omitted), "13 08 01 000100 01"),
+        (held(Branch::Impossible, Branch::QuotaExceeded), "13 08 01 02 03"),
+        (held(Branch::LeaseUnknown(4), Branch::Invalid("m".into())), "13 08 01 0404 05016d"),
+        (Outcome::Committed { revision: Revision(7) }, "14 07"),
+        (Outcome::Aborted, "15"),
+        (Outcome::Round(vec![letter("a")]), "16 01 0161"),
+    ]);
+    assert_encodings(vec![(OpResult::ExpiresElsewhere { items: Vec::new() }, "0e 00")]);
+    assert_encodings(vec![(ReadError::Held, "09")]);
+}
+
+#[test]
 fn stamp_encoding() {
     let stamp = Stamp { revision: Revision(0x0102), elapsed_ms: 0x0304 };
     let stamped = stamp.prepend_to(&[9]);

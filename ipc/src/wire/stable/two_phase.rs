@@ -43,7 +43,8 @@ pub struct Hold {
     pub by: String,
     /// The client's idempotency key. Only the home gets it.
     pub idempotency: Option<IdempotencyKey>,
-    /// The result to store with the idempotency key, if it is too large for the [`Commit`].
+    /// The result to store with the idempotency key, if it is too large for the [`Commit`]. Together with `replaces`,
+    /// it is added to the existing hold, whose part stays as it is.
     pub result: Option<TxnResult>,
     /// Whether this replaces the part of an existing hold. The keys of both parts are then held until a new deadline.
     pub replaces: bool,

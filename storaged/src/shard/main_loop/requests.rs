@@ -101,6 +101,8 @@ impl<W: BatchWriter> ShardLoop<W> {
             StorageRequest::ReadLog { .. }
             | StorageRequest::Read(_)
             | StorageRequest::Partitions
+            | StorageRequest::Decisions { .. }
+            | StorageRequest::Holds { .. }
             | StorageRequest::ChainStatus { .. }
             | StorageRequest::Chain { .. } => enqueue(&self.threads.read, ReadJob::Request(request)),
             StorageRequest::BuildSnapshot { .. } => {

@@ -35,6 +35,8 @@ struct Savepoint {
     data_bytes: u64,
     due_pairs: u64,
     due_ms: u64,
+    superseded_bytes: u64,
+    retained_bytes: u64,
     /// Undo log: each modified key with its previous entry in `Batch::changes`.
     changes: Vec<(Vec<u8>, Option<Option<Bytes>>)>,
     /// The length of `Batch::history` at the savepoint.
@@ -325,6 +327,8 @@ impl<'a> Batch<'a> {
             data_bytes: self.state.data_bytes,
             due_pairs: self.state.extension.due_pairs,
             due_ms: self.state.extension.due_ms,
+            superseded_bytes: self.superseded_bytes,
+            retained_bytes: self.retained_bytes,
             changes: Vec::new(),
             history: self.history.len(),
         });
@@ -345,6 +349,7 @@ impl<'a> Batch<'a> {
         self.state.data_bytes = savepoint.data_bytes;
         self.state.extension.due_pairs = savepoint.due_pairs;
         self.state.extension.due_ms = savepoint.due_ms;
+        (self.superseded_bytes, self.retained_bytes) = (savepoint.superseded_bytes, savepoint.retained_bytes);
         self.written.clear();
         self.history.truncate(savepoint.history);
         for (key, before) in savepoint.changes.into_iter().rev() {

@@ -8,6 +8,7 @@
 //! The keys of one slot share a record, which each write of the slot replaces (ADR 61).
 
 use super::batch::Batch;
+use super::two_phase::conflicts;
 use super::{ApplyContext, txn};
 use crate::state::error::StoreError;
 use crate::state::keys;
@@ -75,13 +76,40 @@ pub(super) fn write(
     txn: &Txn,
     context: &ApplyContext,
 ) -> Result<Bytes, StoreError> {
+    once_per_session(batch, origin, context, |batch| {
+        if let Some(blocked) = conflicts::check_idempotency_key(batch, idempotency.as_ref()) {
+            return Ok(encode(&Outcome::from(blocked)).into());
+        }
+        let author = Author { node: origin.session.owner(), is_signed };
+        write_idempotent(batch, idempotency, (author, txn), context, |batch| txn::transact(batch, epoch, txn, context))
+    })
+}
+
+/// Calls `execute` unless the request is a duplicate, and stores the encoded outcome in the session.
+pub(super) fn once_per_session(
+    batch: &mut Batch,
+    origin: SessionRef,
+    context: &ApplyContext,
+    execute: impl FnOnce(&mut Batch) -> Result<Bytes, StoreError>,
+) -> Result<Bytes, StoreError> {
     if let Some(existing) = check_session(batch, origin, context)? {
         return Ok(existing);
     }
-    let author = Author { node: origin.session.owner(), is_signed };
-    let outcome = write_idempotent(batch, idempotency, author, epoch, txn, context)?;
+    let outcome = execute(batch)?;
     batch.store_outcome(origin.session, origin.sequence, &outcome);
     Ok(outcome)
+}
+
+/// Calls `execute` unless the idempotency key has an outcome, and stores an [`Outcome::Done`] with the key. Not for BFT
+/// mode, in which a record also depends on the request and its author.
+pub(super) fn once_per_key(
+    batch: &mut Batch,
+    idempotency: Option<IdempotencyKey>,
+    context: &ApplyContext,
+    execute: impl FnOnce(&mut Batch) -> Result<Outcome, StoreError>,
+) -> Result<Bytes, StoreError> {
+    let author = Author { node: NodeId(0), is_signed: false };
+    write_idempotent(batch, idempotency, (author, &Txn::default()), context, execute)
 }
 
 /// Returns the outcome of a duplicate or rejected request, or `None` if the request should be executed.
@@ -312,9 +340,8 @@ fn write_in_slot(
     batch: &mut Batch,
     (slot, sequence): (&str, u64),
     fingerprint: u128,
-    epoch: u64,
-    txn: &Txn,
     context: &ApplyContext,
+    execute: impl FnOnce(&mut Batch) -> Result<Outcome, StoreError>,
 ) -> Result<Bytes, StoreError> {
     let existing = batch.read::<IdempotencyRecord>(&keys::idempotency(slot))?;
     let is_new = existing.is_none();
@@ -333,7 +360,7 @@ fn write_in_slot(
             _ => return Ok(encode(&Outcome::IdempotencyKeyReused).into()),
         }
     }
-    let outcome = txn::transact(batch, epoch, txn, context)?;
+    let outcome = execute(batch)?;
     let encoded = Bytes::from(encode(&outcome));
     // A rejected request had no effect, and may be retried with the same key.
     if !matches!(outcome, Outcome::Done(_)) {
@@ -353,13 +380,12 @@ fn write_in_slot(
 fn write_idempotent(
     batch: &mut Batch,
     idempotency: Option<IdempotencyKey>,
-    author: Author,
-    epoch: u64,
-    txn: &Txn,
+    (author, txn): (Author, &Txn),
     context: &ApplyContext,
+    execute: impl FnOnce(&mut Batch) -> Result<Outcome, StoreError>,
 ) -> Result<Bytes, StoreError> {
     let Some(IdempotencyKey { key, fingerprint }) = idempotency else {
-        return Ok(encode(&txn::transact(batch, epoch, txn, context)?).into());
+        return Ok(encode(&execute(batch)?).into());
     };
     if key.is_empty() || key.len() > IDEMPOTENCY_KEY_BYTES_MAX {
         let message =
@@ -367,7 +393,7 @@ fn write_idempotent(
         return Ok(encode(&Outcome::Invalid { message }).into());
     }
     if let Some(slot) = slot_of(batch, &key)? {
-        return write_in_slot(batch, slot, fingerprint, epoch, txn, context);
+        return write_in_slot(batch, slot, fingerprint, context, execute);
     }
     let is_untrusted = batch.state.is_bft;
     planted!(FingerprintBelieved => let is_untrusted = false);
@@ -395,7 +421,7 @@ fn write_idempotent(
         if needs_capacity && batch.state.idempotency_keys + own >= context.rules.idempotency_keys_max {
             return Ok(encode(&Outcome::IdempotencyKeysExhausted).into());
         }
-        let outcome = txn::transact(batch, epoch, txn, context)?;
+        let outcome = execute(batch)?;
         let encoded = Bytes::from(encode(&outcome));
         // A rejected request had no effect, and may be retried with the same key.
         if !matches!(outcome, Outcome::Done(_)) {

@@ -5,12 +5,14 @@
 //! check reschedules it instead.
 
 use super::batch::Batch;
+use super::two_phase::conflicts::{self, Blocked};
 use super::txn::Abort;
 use super::write::{self, Cause};
-use super::{ApplyContext, bulk_delete, expiry_targets, shared_leases};
+use super::{ApplyContext, bulk_delete, expiry_elsewhere, expiry_targets, shared_leases};
 use crate::state::error::StoreError;
 use crate::state::keys::{self, Due};
 use crate::state::read::stored::Stored;
+use crate::state::records::footprint::Footprint;
 use crate::state::records::{self, Adopters, Lease, NEVER, Sharing, StateRecord};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
@@ -44,6 +46,8 @@ const ETCD_CHECKS_PER_ENTRY_MAX: usize = 64;
 const LOOK_AHEAD_MS: u64 = 5_000;
 /// The delay after which an etcd lease is checked again if there was no disk space to end it.
 const POSTPONE_MS: u64 = 30_000;
+/// The delay after which a lease is checked again if a transaction holds it or one of its keys.
+const HELD_RETRY_MS: u64 = 10;
 /// Number of a lease's keys that are fetched at a time for removal.
 const LEASE_KEYS_BATCH_SIZE: usize = 64;
 
@@ -171,7 +175,7 @@ pub(super) fn add_due(batch: &mut Batch, at_ms: u64, target: Due<'_>) {
     state.due_pairs = state.due_pairs.saturating_add(1);
 }
 
-fn remove_due(batch: &mut Batch, at_ms: u64, target: Due<'_>) {
+pub(super) fn remove_due(batch: &mut Batch, at_ms: u64, target: Due<'_>) {
     batch.replace(keys::due(at_ms, target), Some(&Bytes::new()), None);
     let pairs = &mut batch.state.extension.due_pairs;
     *pairs = pairs.saturating_sub(1);
@@ -189,11 +193,15 @@ pub(super) fn attach(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
 }
 
 /// Removes a key from the expiry or lease index. Must be called when a version with this expiry is superseded.
-pub(super) fn detach(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
+pub(super) fn detach(batch: &mut Batch, key: &[u8], expiry: &Expiry) -> Result<(), StoreError> {
     match expiry.lease {
-        0 => remove_due(batch, expiry.due_ms, Due::Key(key)),
+        0 => {
+            let check_ms = expiry_elsewhere::take_check_ms(batch, key, expiry)?;
+            remove_due(batch, check_ms, Due::Key(key));
+        }
         lease => batch.replace(keys::leased(lease, key), Some(&Bytes::new()), None),
     }
+    Ok(())
 }
 
 fn check_lease_limit(batch: &Batch) -> Result<(), Abort> {
@@ -221,7 +229,10 @@ pub(super) fn adopt(batch: &mut Batch, id: u64) -> Result<OpResult, Abort> {
 }
 
 /// Expires adopted leases that the first partition no longer has. Their keys become due immediately.
-pub(super) fn expire_adopted(batch: &mut Batch, leases: &[u64]) -> Result<OpResult, StoreError> {
+pub(super) fn expire_adopted(batch: &mut Batch, leases: &[u64]) -> Result<OpResult, Abort> {
+    if let Some(blocked) = conflicts::check_closing(batch, leases)? {
+        return Err(blocked.into());
+    }
     for id in leases {
         if let Some(mut lease) = batch.read::<Lease>(&keys::lease(*id))?.filter(|lease| lease.has_expired.is_none()) {
             unschedule_check(batch, *id, &lease);
@@ -313,14 +324,55 @@ pub(super) fn revoke(batch: &mut Batch, id: u64) -> Result<OpResult, Abort> {
     let Some(lease) = live_lease(batch, id)? else {
         return Err(Abort::Rejected(Outcome::LeaseUnknown { lease: id }));
     };
+    if let Some(blocked) = conflicts::check_closing(batch, &[id])? {
+        return Err(blocked.into());
+    }
     if shared_leases::begin_ending(batch, id, &lease, Ending::RevokedBy(batch.user.clone()))? {
         return Ok(OpResult::Done);
+    }
+    if let Some(blocked) = check_keys_of(batch, id)? {
+        return Err(blocked.into());
     }
     let is_removed = remove_lease(batch, id, Lease { has_expired: Some(false), ..lease })?;
     Ok(OpResult::Expire { more: !is_removed })
 }
 
-/// Expires a key and performs its `on_expiry` put. Returns `false` if this must be deferred to the next entry.
+/// TXN-2: checks the keys that the end of a lease would write first. A lease waits as a whole, so that a transaction
+/// which has read one of its keys commits before the lease ends.
+pub(super) fn check_keys_of(batch: &mut Batch, id: u64) -> Result<Option<Blocked>, StoreError> {
+    planted!(LeaseIgnoresHolds => return Ok(None));
+    if batch.state.holds.by_id.is_empty() {
+        return Ok(None);
+    }
+    let all = keys::leased(id, b"");
+    let attached = batch.range(all.clone(), after_prefix(&all), CHECKS_PER_ENTRY_MAX)?;
+    let mut written: Vec<Vec<u8>> = attached.into_iter().map(|(pair, _)| pair[all.len()..].to_vec()).collect();
+    expiry_targets::visit_sources(batch, id, |_, target| {
+        written.push(target.to_vec());
+        written.len() < 2 * CHECKS_PER_ENTRY_MAX
+    })?;
+    conflicts::check_write(batch, || Footprint::writing(written))
+}
+
+/// The result of an attempt to expire a key or a lease.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    Done,
+    /// The entry has reached a limit, so the next one must continue.
+    Deferred,
+    /// A transaction holds the key or its target.
+    Held,
+    /// The key's target is in another partition ([`expiry_elsewhere`]).
+    Elsewhere,
+}
+
+impl Progress {
+    fn done_if(is_done: bool) -> Progress {
+        if is_done { Progress::Done } else { Progress::Deferred }
+    }
+}
+
+/// Expires a key and performs its `on_expiry` put.
 ///
 /// `ended_at` is the revision at which the key's lease ended, if other entries may have followed that.
 fn expire_key(
@@ -328,21 +380,34 @@ fn expire_key(
     key: &[u8],
     (cause, ended_at): (Cause, Option<Revision>),
     matches_expiry: impl Fn(&Expiry) -> bool,
-) -> Result<bool, StoreError> {
+) -> Result<Progress, StoreError> {
     if !batch.state.partition.owns(key) {
         // The key expires in the partition that owns it now.
         if let Some(raw) = batch.get(&keys::current(key))? {
             write::remove_foreign(batch, key, &raw)?;
         }
-        return Ok(true);
+        return Ok(Progress::Done);
     }
     let version = write::current(batch, key)?;
     let written_at = version.as_ref().map(|version| version.modified).unwrap_or_default();
+    if version
+        .as_ref()
+        .and_then(|it| it.expiry.as_deref())
+        .is_some_and(|it| expiry_elsewhere::applies_to(&batch.state, it))
+    {
+        return Ok(Progress::Elsewhere);
+    }
     let parts = version.and_then(|version| version.value.zip(version.expiry));
     let Some((value, expiry)) = parts.filter(|(_, expiry)| matches_expiry(expiry)) else {
         // The `on_expiry` put of another key has just overwritten this one.
-        return Ok(true);
+        return Ok(Progress::Done);
     };
+    let target = expiry.on_expiry.as_ref().map(|put| &put.key[..]);
+    let is_held = conflicts::check_write(batch, || Footprint::writing([key].into_iter().chain(target)))?.is_some();
+    planted!(ExpiryIgnoresHolds => let is_held = false);
+    if is_held {
+        return Ok(Progress::Held);
+    }
     // Behave as if this key had expired first and its put had been overwritten. Otherwise thousands of keys with the
     // same target would need one entry each.
     let mut expiry_put = expiry.on_expiry.filter(|put| !batch.written.put_on_expiry.contains(&put.key));
@@ -354,7 +419,7 @@ fn expire_key(
         expiry_put = None;
     }
     if batch.written.is_full() || expiry_put.as_ref().is_some_and(|put| batch.written.contains(&put.key)) {
-        return Ok(false);
+        return Ok(Progress::Deferred);
     }
     if expiry_put.as_ref().is_none_or(|put| put.key != key) {
         write::delete(batch, &Bytes::copy_from_slice(key), cause)?;
@@ -366,7 +431,7 @@ fn expire_key(
             batch.written.put_on_expiry.insert(put.key);
         }
     }
-    Ok(true)
+    Ok(Progress::Done)
 }
 
 /// Removes an expired or revoked lease and its keys. Returns `false` if keys remain for the next entry.
@@ -385,12 +450,21 @@ pub(super) fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Resu
             }
             let key =
                 keys::parse_leased(pair).ok_or_else(|| StoreError::Damaged("invalid key in the lease index".into()))?;
-            if !expire_key(batch, key, (cause, ended_at), |expiry| expiry.lease == id)? {
+            let progress = expire_key(batch, key, (cause, ended_at), |expiry| expiry.lease == id)?;
+            if progress != Progress::Done {
                 if ended_at.is_none() && batch.state.level >= TICKET_LEVEL && batch.state.etcd.is_none() {
                     expiry_targets::track(batch, id)?;
                     lease.sharing = Some(Sharing::Ended(batch.state.clock));
                 }
-                lease.check_ms = lease.check_ms.min(batch.state.extension.clock_ms);
+                let now_ms = batch.state.extension.clock_ms;
+                lease.check_ms = match progress {
+                    Progress::Held => now_ms.saturating_add(HELD_RETRY_MS),
+                    Progress::Elsewhere => {
+                        expiry_elsewhere::report_lease(batch, id)?;
+                        now_ms.saturating_add(expiry_elsewhere::RETRY_MS)
+                    }
+                    Progress::Done | Progress::Deferred => lease.check_ms.min(now_ms),
+                };
                 add_due(batch, lease.check_ms, Due::Lease(id));
                 batch.put(keys::lease(id), &lease)?;
                 return Ok(false);
@@ -436,6 +510,14 @@ fn lacks_space(batch: &Batch, id: u64, bytes_max: Option<u64>) -> Result<bool, S
         && !history_fits(batch, id, bytes_max)?)
 }
 
+/// Moves the `x` pair of a lease to a later time. Returns `true`, because the present check is complete.
+fn check_again(batch: &mut Batch, id: u64, lease: Lease, check_ms: u64) -> Result<bool, StoreError> {
+    remove_due(batch, lease.check_ms, Due::Lease(id));
+    add_due(batch, check_ms, Due::Lease(id));
+    batch.put(keys::lease(id), &Lease { check_ms, ..lease })?;
+    Ok(true)
+}
+
 /// Checks a lease whose `x` pair is due. Returns `false` if the next entry must check it again.
 fn check_lease(batch: &mut Batch, id: u64, history_bytes_max: Option<u64>) -> Result<bool, StoreError> {
     let Some(mut lease) = batch.read::<Lease>(&keys::lease(id))? else {
@@ -461,14 +543,17 @@ fn check_lease(batch: &mut Batch, id: u64, history_bytes_max: Option<u64>) -> Re
     let is_renewed = end_ms > batch.state.extension.clock_ms;
     planted!(RenewalsIgnored => let is_renewed = false);
     if lease.has_expired.is_none() && is_renewed {
-        remove_due(batch, lease.check_ms, Due::Lease(id));
-        lease.check_ms = end_ms;
-        add_due(batch, lease.check_ms, Due::Lease(id));
-        batch.put(keys::lease(id), &lease)?;
-        return Ok(true);
+        return check_again(batch, id, lease, end_ms);
+    }
+    let retry_ms = batch.state.extension.clock_ms.saturating_add(HELD_RETRY_MS);
+    if conflicts::check_closing(batch, &[id])?.is_some() {
+        return check_again(batch, id, lease, retry_ms);
     }
     if lease.has_expired.is_none() && shared_leases::begin_ending(batch, id, &lease, Ending::Expired)? {
         return Ok(true);
+    }
+    if check_keys_of(batch, id)?.is_some() {
+        return check_again(batch, id, lease, retry_ms);
     }
     lease.has_expired.get_or_insert(true);
     remove_lease(batch, id, lease)
@@ -495,26 +580,36 @@ pub(super) fn expire_due(
     let pairs = batch.range(keys::due_from(state.due_ms), to, checks_max + 1)?;
     // Any `x` pair added below may lower this value again.
     batch.state.extension.due_ms = next_ms;
-    let mut needs_all_space = false;
+    let (mut needs_all_space, mut held_ms) = (false, NEVER);
     for (number, (pair, _)) in pairs.iter().enumerate() {
         let (at_ms, target) =
             keys::parse_due(pair).ok_or_else(|| StoreError::Damaged("invalid key in the expiry index".into()))?;
-        let is_done = match target {
-            _ if at_ms > now_ms || number == checks_max || batch.written.is_full() => false,
-            _ if ends_one && !batch.written.is_empty() => false,
+        let progress = match target {
+            _ if at_ms > now_ms || number == checks_max || batch.written.is_full() => Progress::Deferred,
+            _ if ends_one && !batch.written.is_empty() => Progress::Deferred,
             Due::Key(key) => expire_key(batch, key, (Cause::Expiry, None), |it| (it.lease, it.due_ms) == (0, at_ms))?,
             Due::Lease(id) if is_share => {
                 needs_all_space = lacks_space(batch, id, history_bytes_max)?;
-                !needs_all_space && check_lease(batch, id, None)?
+                Progress::done_if(!needs_all_space && check_lease(batch, id, None)?)
             }
-            Due::Lease(id) => check_lease(batch, id, history_bytes_max)?,
+            Due::Lease(id) => Progress::done_if(check_lease(batch, id, history_bytes_max)?),
         };
-        if !is_done {
-            next_ms = at_ms;
-            break;
+        match (progress, target) {
+            (Progress::Done, _) => {}
+            (Progress::Held, _) => held_ms = held_ms.min(at_ms),
+            (Progress::Elsewhere, Due::Key(key)) if expiry_elsewhere::report(batch, key)? => {
+                expiry_elsewhere::postpone(batch, key, at_ms)?
+            }
+            (Progress::Deferred | Progress::Elsewhere, _) => {
+                next_ms = at_ms;
+                break;
+            }
         }
     }
     let state = &mut batch.state.extension;
     state.due_ms = state.due_ms.min(next_ms);
-    Ok(OpResult::Expire { more: state.due_ms <= now_ms && !needs_all_space })
+    // A held key stays due, but another entry right away would find it held again.
+    let more = state.due_ms <= now_ms && !needs_all_space;
+    state.due_ms = state.due_ms.min(held_ms);
+    Ok(OpResult::Expire { more })
 }

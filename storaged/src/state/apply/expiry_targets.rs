@@ -53,25 +53,37 @@ pub(super) fn index(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
     }
 }
 
-/// Starts to track the targets of a lease. Must be called once, when it is first stored as closed or with the revision
-/// of its end.
-pub(super) fn track(batch: &mut Batch, lease: u64) -> Result<(), StoreError> {
+/// Visits each key of a lease that has a target, with that target, until `visit` returns `false`.
+pub(super) fn visit_sources(
+    batch: &Batch,
+    lease: u64,
+    mut visit: impl FnMut(&[u8], &[u8]) -> bool,
+) -> Result<(), StoreError> {
     if !may_have_targets(batch) {
         return Ok(());
     }
     let is_indexed = lease > batch.state.partition.lease_marks.unindexed_max;
     let all = if is_indexed { keys::expiry_source(lease, b"") } else { keys::leased(lease, b"") };
-    let mut sources = BTreeMap::<Vec<u8>, u64>::new();
     batch.scan(all.clone(), after_prefix(&all), |pair, _| {
-        let key = &pair[all.len()..];
+        let (key, mut continues) = (&pair[all.len()..], true);
         ranges::scan(batch, key, &[key, &[0]].concat(), |stored| {
             let expiry = stored.item(batch.base(), true)?.expiry;
             if let Some(target) = expiry.as_ref().and_then(|expiry| target_of(key, expiry)) {
-                *sources.entry(keys::expiry_target(target)).or_default() += 1;
+                continues = visit(key, target);
             }
             Ok(false)
         })?;
-        Ok(true)
+        Ok(continues)
+    })
+}
+
+/// Starts to track the targets of a lease. Must be called once, when it is first stored as closed or with the revision
+/// of its end.
+pub(super) fn track(batch: &mut Batch, lease: u64) -> Result<(), StoreError> {
+    let mut sources = BTreeMap::<Vec<u8>, u64>::new();
+    visit_sources(batch, lease, |_, target| {
+        *sources.entry(keys::expiry_target(target)).or_default() += 1;
+        true
     })?;
     for (pair, added) in sources {
         let target = batch.read::<ExpiryTarget>(&pair)?.unwrap_or_default();

@@ -13,6 +13,7 @@ mod dedup;
 pub(super) mod elections;
 pub(super) mod etcd;
 pub(super) mod expiry;
+mod expiry_elsewhere;
 pub(super) mod expiry_targets;
 mod replace;
 mod restore;
@@ -21,6 +22,7 @@ mod revision;
 pub(super) mod sessions;
 pub(super) mod shared_leases;
 pub(super) mod split;
+mod two_phase;
 pub(super) mod txn;
 pub(super) mod write;
 pub(super) mod write_cache;
@@ -36,6 +38,7 @@ use mareedb_ipc::wire::stable::command::{
 };
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, SealMark};
+use mareedb_ipc::wire::stable::ticket::Ticket;
 use mareedb_ipc::wire::{Revision, encode};
 use mareedb_ipc::world::wall_ms;
 use mareedb_planted::planted;
@@ -58,6 +61,8 @@ pub(super) struct ApplyContext<'a> {
     pub(super) index: u64,
     /// The entry's term.
     pub(super) term: u64,
+    /// The entry's ticket, if it has one.
+    pub(super) ticket: Option<Ticket>,
     pub(super) range: &'a KeyRange,
     pub(super) rules: Rules,
 }
@@ -107,8 +112,8 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
             if hybrid.0 == u64::MAX {
                 return Err(StoreError::Damaged(format!("entry {}: revisions are exhausted", entry.position)));
             }
-            let clocking =
-                clocking(&batch.state, hybrid, (stamp, after_stamp(payload).0, entry.position.term), &command);
+            let ticket = after_stamp(payload).0;
+            let clocking = clocking(&batch.state, hybrid, (stamp, ticket, entry.position.term), &command);
             let revision = if let Clocking::At(revision) = clocking { revision } else { hybrid };
             let narrowed = batch.state.partition.range.clone();
             let range = narrowed.as_ref().unwrap_or(range);
@@ -126,6 +131,7 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
                 unix_ms: stamp.revision.unix_ms(),
                 index: entry.position.index,
                 term: entry.position.term,
+                ticket,
                 range,
                 rules: batch.state.rules.clone(),
             };
@@ -147,10 +153,17 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
             if !batch.state.partition.is_frozen() {
                 dedup::expire_keys(batch, &context)?;
             }
-            let kind = if is_write(&command) { Kind::Write } else { Kind::Other };
-            let outcome = match clocking {
-                Clocking::NeedsTicket(above) => encode(&Outcome::NeedsTicket { above }).into(),
-                Clocking::At(_) | Clocking::Unchanged => run(batch, command, &context)?,
+            two_phase::expire(batch)?;
+            let mut kind = if is_write(&command) { Kind::Write } else { Kind::Other };
+            let outcome = match (clocking, command) {
+                (Clocking::NeedsTicket(above), _) => encode(&Outcome::NeedsTicket { above }).into(),
+                (Clocking::At(_), Command::Finish { decision, .. }) if batch.state.uses_tickets() => {
+                    if two_phase::finish::run(batch, *decision, &context)? {
+                        kind = Kind::Write;
+                    }
+                    encode(&Outcome::Ticked).into()
+                }
+                (Clocking::At(_) | Clocking::Unchanged, command) => run(batch, command, &context)?,
             };
             if !batch.state.partition.is_frozen() && batch.state.has_history_limit() {
                 retention::advance(&mut batch.state, before);
@@ -175,8 +188,17 @@ pub(super) fn stored_outcome(batch: &Batch, entry: &LogEntry) -> Result<Option<B
         | Command::BeginSplit(_)
         | Command::EndSplit { .. }
         | Command::Sweep
-        | Command::Advance { .. } => encode(&Outcome::Ticked).into(),
-        Command::Split { .. } => encode(&Outcome::Unsupported).into(),
+        | Command::Advance { .. }
+        | Command::Release { .. } => encode(&Outcome::Ticked).into(),
+        Command::Split { .. } | Command::Commit(_) => encode(&Outcome::Unsupported).into(),
+        Command::Hold(hold) => dedup::stored_outcome(batch, hold.origin)?,
+        Command::Round(round) => {
+            encode(&two_phase::rounds::stored_outcome(batch, &round, after_stamp(payload).0, entry.position)?).into()
+        }
+        Command::Finish { decision, after } if decision.revision > batch.state.clock => {
+            encode(&Outcome::NeedsTicket { above: after }).into()
+        }
+        Command::Finish { .. } => encode(&Outcome::Ticked).into(),
         Command::Lead { .. } => encode(&Outcome::Led).into(),
         Command::Raise { .. } => raise_outcome(batch),
         Command::Seal => seal_outcome(batch),
@@ -218,10 +240,18 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
             encode(&Outcome::Unsupported).into()
         }
         Command::BeginSplit(_) if batch.state.etcd.is_some() => encode(&Outcome::Unsupported).into(),
-        Command::BeginSplit(request) => {
-            split::begin(batch, *request, context.range)?;
+        Command::BeginSplit(request) => encode(&split::begin(batch, *request, context.range)?).into(),
+        Command::Hold(hold) => two_phase::hold::run(batch, &hold, context)?,
+        Command::Release { id } => {
+            two_phase::release(batch, id)?;
             encode(&Outcome::Ticked).into()
         }
+        Command::Round(round) if batch.state.decides_transactions() => {
+            encode(&two_phase::rounds::run(batch, &round, context)?).into()
+        }
+        // The part has already been applied.
+        Command::Finish { .. } if batch.state.uses_tickets() => encode(&Outcome::Ticked).into(),
+        Command::Commit(_) | Command::Round(_) | Command::Finish { .. } => encode(&Outcome::Unsupported).into(),
         Command::EndSplit { child } => {
             split::end(&mut batch.state, child);
             encode(&Outcome::Ticked).into()

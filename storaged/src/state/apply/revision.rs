@@ -9,6 +9,7 @@ use mareedb_config::bounds::TTL_MS_MAX;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Command, Op, PARTITION_LEVEL, Stamp};
 use mareedb_ipc::wire::stable::ticket::{Ticket, ticket_after};
+use mareedb_planted::planted;
 
 /// The effect of a command on its group's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +55,19 @@ pub(super) fn is_write(command: &Command) -> bool {
     )
 }
 
+/// TXN-4: a part is applied once, and only after all earlier decisions for its partition.
+fn finishing(clock: Revision, revision: Revision, after: Revision) -> Clocking {
+    planted!(FinishSkipsDecision => let after = clock);
+    planted!(FinishRepeated => return Clocking::At(revision));
+    if revision <= clock {
+        Clocking::Unchanged
+    } else if clock < after {
+        Clocking::NeedsTicket(after)
+    } else {
+        Clocking::At(revision)
+    }
+}
+
 /// Decides how a command from the entry of `term` moves a group's `clock`, which is below the highest revision.
 pub(super) fn clocking(
     state: &StateRecord,
@@ -61,6 +75,14 @@ pub(super) fn clocking(
     (stamp, ticket, term): (Stamp, Option<Ticket>, u64),
     command: &Command,
 ) -> Clocking {
+    match command {
+        // The clock of the meta group is the ceiling of the tickets.
+        Command::Round(_) if state.decides_transactions() => return Clocking::Unchanged,
+        Command::Finish { decision, after } if state.uses_tickets() => {
+            return finishing(clock, decision.revision, *after);
+        }
+        _ => {}
+    }
     let minimum = min_revision(state, command, stamp);
     match ticket {
         // PART-6: the revision stays below the next ticket. A ticket from an earlier term may be lower than a revision
@@ -68,7 +90,10 @@ pub(super) fn clocking(
         Some(ticket) => {
             let minimum = minimum.max(after_restore(state, command, stamp).unwrap_or_default());
             let revision = Revision(clock.max(ticket.revision).0.saturating_add(1)).max(minimum);
-            if ticket.term == term && revision < ticket_after(ticket.revision) {
+            // TXN-4: the clock must not pass a decision whose entry was not appended.
+            let skips_decision = clock < ticket.after && state.uses_tickets();
+            planted!(FinishSkipsDecision => let skips_decision = false);
+            if ticket.term == term && !skips_decision && revision < ticket_after(ticket.revision) {
                 Clocking::At(revision)
             } else {
                 Clocking::NeedsTicket(revision)
@@ -77,7 +102,9 @@ pub(super) fn clocking(
         None if state.uses_tickets() => match command {
             // A recovery need not skip revisions, because the lost replicas took theirs from tickets.
             Command::Advance { to: Revision(0) } => Clocking::Unchanged,
-            _ if is_write(command) || matches!(command, Command::Advance { .. }) => Clocking::NeedsTicket(clock),
+            _ if is_write(command) || matches!(command, Command::Advance { .. } | Command::Hold(_)) => {
+                Clocking::NeedsTicket(clock)
+            }
             _ => Clocking::Unchanged,
         },
         // Advance no further than requested, or clocks that follow each other would never converge.

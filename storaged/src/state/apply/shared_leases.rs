@@ -6,8 +6,9 @@
 
 use super::batch::Batch;
 use super::expiry::{self, add_due, live_lease, unschedule_check};
-use super::expiry_targets;
+use super::two_phase::conflicts;
 use super::txn::Abort;
+use super::{expiry_elsewhere, expiry_targets};
 use crate::state::error::StoreError;
 use crate::state::keys::{self, Due};
 use crate::state::records::{Adopters, Lease, LeaseMarks, NEVER, Sharing, StateRecord};
@@ -55,8 +56,19 @@ pub(super) fn run(batch: &mut Batch, step: &LeaseStep) -> Result<OpResult, Abort
             let sharing = Some(Sharing::Live(*shared_at, Adopters::default()));
             batch.put(keys::lease(*id), &Lease { sharing, ..expiry::ADOPTED })?;
         }
-        (LeaseStep::Close { leases }, false) => leases.iter().try_for_each(|id| close(batch, *id))?,
+        (LeaseStep::Close { leases }, false) => {
+            if let Some(blocked) = conflicts::check_closing(batch, leases)? {
+                return Err(blocked.into());
+            }
+            for id in leases {
+                close(batch, *id)?;
+                expiry_elsewhere::report_lease(batch, *id)?;
+            }
+        }
         (LeaseStep::End { leases, has_expired, ended_at }, owns_leases) if owns_leases == ended_at.is_none() => {
+            if let Some(result) = precede_end(batch, leases)? {
+                return Ok(result);
+            }
             return Ok(end(batch, leases, *has_expired, *ended_at, &own.end)?);
         }
         (LeaseStep::Forget { leases }, true) => leases.iter().try_for_each(|id| forget(batch, *id))?,
@@ -84,6 +96,7 @@ fn release(batch: &mut Batch, ids: &[u64], start: &[u8], end: &[u8]) -> Result<O
         let to =
             if end.is_empty() { after_prefix(&keys::leased(id, b"")) } else { Bound::Excluded(keys::leased(id, end)) };
         if lease.is_none_or(|lease| lease.is_live() && is_long_ago(lease.shared_at(), now))
+            && !batch.state.holds.has_lease(id)
             && batch.range(keys::leased(id, start), to, 1)?.is_empty()
         {
             erase(batch, id)?;
@@ -204,7 +217,8 @@ fn first_pair(batch: &Batch, from: Vec<u8>, to: Bound<Vec<u8>>) -> Result<Option
     Ok(batch.range(from, to, 1)?.pop().map(|(key, _)| key))
 }
 
-/// Closes a live lease in the first partition if it has adopters. Returns `false` if it can end immediately instead.
+/// Closes a live lease in the first partition if it has adopters, or keys that expire elsewhere. Returns `false` if it
+/// can end immediately instead.
 pub(super) fn begin_ending(batch: &mut Batch, id: u64, lease: &Lease, ending: Ending) -> Result<bool, StoreError> {
     let partition = &batch.state.partition;
     let Some(range) = partition.range.as_ref().filter(|_| batch.state.uses_tickets() && partition.owns_leases()) else {
@@ -213,7 +227,7 @@ pub(super) fn begin_ending(batch: &mut Batch, id: u64, lease: &Lease, ending: En
     let adopters =
         adopters_of((id, lease), &partition.lease_marks, &range.end, |from, to| first_pair(batch, from, to))?;
     planted!(AdoptersNotAwaited => return Ok(false));
-    if adopters.0.is_empty() {
+    if adopters.0.is_empty() && expiry_elsewhere::keys_of_lease(batch, id, 1)?.is_empty() {
         return Ok(false);
     }
     unschedule_check(batch, id, lease);
@@ -233,6 +247,21 @@ fn close(batch: &mut Batch, id: u64) -> Result<(), StoreError> {
     }
     expiry_targets::track(batch, id)?;
     batch.put(keys::lease(id), &Lease { sharing: Some(Sharing::Closed(batch.state.clock)), ..expiry::ADOPTED })
+}
+
+/// Checks that leases can end. Returns the keys that must first expire in transactions across partitions, if any.
+fn precede_end(batch: &mut Batch, ids: &[u64]) -> Result<Option<OpResult>, Abort> {
+    let mut closed = Vec::new();
+    for &id in ids {
+        if let Some(blocked) = expiry::check_keys_of(batch, id)? {
+            return Err(blocked.into());
+        }
+        if batch.read::<Lease>(&keys::lease(id))?.is_some_and(|lease| lease.closed_at().is_some()) {
+            closed.push(id);
+        }
+    }
+    closed.into_iter().try_for_each(|id| expiry_elsewhere::report_lease(batch, id))?;
+    Ok(expiry_elsewhere::take_result(batch))
 }
 
 /// Removes the keys of closed or ended leases, as far as one entry may. `ended_at` is `None` in the first partition.

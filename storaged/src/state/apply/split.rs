@@ -4,16 +4,20 @@
 //! out the other's keys through its own log. `crate::state::store::split` creates the child's tree.
 
 use super::batch::Batch;
+use super::two_phase::conflicts;
 use super::{shared_leases, write};
 use crate::state::error::StoreError;
 use crate::state::keys::{self, Due};
+use crate::state::records::holds::Wanted;
 use crate::state::records::{Partitioning, Splitting, StateRecord};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
-use mareedb_ipc::wire::stable::command::SCALE_LEVEL;
+use mareedb_ipc::wire::stable::command::{Outcome, SCALE_LEVEL};
 use mareedb_ipc::wire::stable::log::{KeyRange, SnapshotMeta};
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, Split, SplitRejection};
+use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::{GroupId, LogPosition};
+use mareedb_planted::planted;
 use std::ops::Bound;
 
 /// Maximum number of keys that one entry sweeps. A sweep blocks all other writes.
@@ -22,15 +26,25 @@ const SWEEP_KEYS: usize = 1_024;
 const SWEEP_BYTES: usize = 4 << 20;
 
 /// Starts a split by narrowing the range, or records why it is rejected. Does nothing if this child was already decided
-/// on, or if another split is in progress.
-pub(super) fn begin(batch: &mut Batch, split: Split, range: &KeyRange) -> Result<(), StoreError> {
+/// on, or if another split is in progress. While the partition has holds, the command must be repeated.
+pub(super) fn begin(batch: &mut Batch, split: Split, range: &KeyRange) -> Result<Outcome, StoreError> {
     let partition = &batch.state.partition;
     if partition.splitting.is_some() || partition.last_split.is_some_and(|(last, _)| split.child <= last) {
-        return Ok(());
+        return Ok(Outcome::Ticked);
     }
     // REC-3: a child that already exists cannot be rejected.
     let rejection = rejection(batch, &split.at, range)?
         .filter(|reason| !split.members.is_empty() || *reason == SplitRejection::Outside);
+    if rejection.is_none() {
+        // TXN-5: decisions are addressed to this group, so the child must not inherit a hold.
+        let wanted = if split.members.is_empty() { Wanted::MissedSplit } else { Wanted::Partition };
+        let blocked = conflicts::check_partition(batch, wanted)?;
+        planted!(SplitIgnoresHolds => let blocked = None);
+        if let Some(blocked) = blocked {
+            return Ok(blocked.into());
+        }
+        conflicts::drop_claims(batch, |_| true)?;
+    }
     let partition = &mut batch.state.partition;
     partition.last_split = Some((split.child, rejection));
     if rejection.is_none() {
@@ -46,7 +60,7 @@ pub(super) fn begin(batch: &mut Batch, split: Split, range: &KeyRange) -> Result
         // A restore must start before the first split, so that it knows all partitions to be empty.
         batch.state.extension.is_written = true;
     }
-    Ok(())
+    Ok(Outcome::Ticked)
 }
 
 fn rejection(batch: &Batch, at: &[u8], range: &KeyRange) -> Result<Option<SplitRejection>, StoreError> {
@@ -54,7 +68,10 @@ fn rejection(batch: &Batch, at: &[u8], range: &KeyRange) -> Result<Option<SplitR
         Some(SplitRejection::Outside)
     } else if batch.state.extension.is_restoring() && !is_restore_divisible(&batch.state) {
         Some(SplitRejection::Restoring)
-    } else if batch.state.partition.has_on_expiry && writes_across(batch, at, range)? {
+    } else if batch.state.level < TICKET_LEVEL
+        && batch.state.partition.has_on_expiry
+        && writes_across(batch, at, range)?
+    {
         Some(SplitRejection::OnExpiry)
     } else {
         None

@@ -3,6 +3,7 @@
 
 use super::batch::Batch;
 use super::bulk_delete::BulkDelete;
+use super::expiry_elsewhere::Report;
 use super::{expiry, expiry_targets, retained_prefixes, shared_leases};
 use crate::state::error::StoreError;
 use crate::state::keys;
@@ -77,6 +78,8 @@ pub(super) struct WriteSet {
     superseded_bytes: usize,
     /// The keys written by the `on_expiry` puts of other keys.
     pub(super) put_on_expiry: BTreeSet<Bytes>,
+    /// The due keys that the entry leaves to a transaction across partitions.
+    pub(super) elsewhere: Report,
     /// The number and size of the keys that the entry has counted or sorted.
     pub(super) scanned: (usize, usize),
 }
@@ -123,6 +126,7 @@ impl WriteSet {
         self.keys.clear();
         self.indexed = 0;
         self.put_on_expiry.clear();
+        self.elsewhere = Report::default();
         (self.key_bytes, self.superseded_bytes, self.scanned) = (0, 0, (0, 0));
     }
 }
@@ -311,7 +315,7 @@ fn release_version(batch: &mut Batch, key: &[u8], old: &VersionRef<'_>) -> Resul
     batch.state.data_bytes =
         left.ok_or_else(|| StoreError::Damaged("SM-5: the recorded data size is less than the actual size".into()))?;
     if let Some(expiry) = &old.expiry {
-        expiry::detach(batch, key, expiry);
+        expiry::detach(batch, key, expiry)?;
         expiry_targets::untrack(batch, key, expiry)?;
     }
     Ok(())

@@ -4,6 +4,7 @@ use super::range::{self, ReadPoint, current_bounds, history_bounds};
 use super::sorted::TopKeys;
 use crate::state::error::StoreError;
 use crate::state::keys::{self, HistorySpace};
+use crate::state::records::holds::Holds;
 use crate::state::records::{LeaseMarks, StateRecord, Version};
 use crate::state::tree::{Pin, after_prefix};
 use bytes::Bytes;
@@ -14,6 +15,7 @@ use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_planted::planted;
 
 use std::ops::Bound;
+use std::sync::Arc;
 
 /// Maximum number of keys in a range that is sorted by revision. Each page scans the whole range.
 const SORT_KEYS_MAX: u64 = 1_000_000;
@@ -34,6 +36,8 @@ pub(crate) struct ViewState {
     /// The group's key range, or `None` if it has never taken part in a split.
     pub(crate) range: Option<KeyRange>,
     pub(crate) lease_marks: LeaseMarks,
+    /// The partition's holds, if it has any.
+    pub(crate) holds: Option<Arc<Holds>>,
     /// Prefix, id and oldest revision of each retained prefix.
     retained: Vec<(Bytes, Revision, Revision)>,
 }
@@ -59,6 +63,7 @@ impl View {
             is_restoring: state.extension.is_restoring(),
             range: state.partition.range.clone(),
             lease_marks: state.partition.lease_marks.clone(),
+            holds: (!state.holds.by_id.is_empty()).then(|| state.holds.clone()),
             retained: retained.map(|it| (it.prefix.clone(), it.id, it.oldest.max(floor))).collect(),
         };
         View { pin, state }

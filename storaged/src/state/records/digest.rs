@@ -3,7 +3,7 @@
 /// Returns whether the key is in a keyspace that replicas must agree on (DET-1). History and garbage pairs depend on
 /// when they are collected, and `e` pairs are derived from the idempotency keys.
 pub(crate) fn is_in_digest(key: &[u8]) -> bool {
-    matches!(key.first(), Some(b'd' | b'i' | b'j' | b'k' | b'l' | b'o' | b'r' | b'v' | b'w' | b'x'))
+    matches!(key.first(), Some(b'd' | b'i'..=b'l' | b'n'..=b'r' | b'u'..=b'y'))
 }
 
 /// Returns a pair's contribution to the digest: the XXH3 of the key length, the key and the value.

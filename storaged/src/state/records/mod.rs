@@ -4,6 +4,8 @@
 pub(super) mod change_list;
 pub(super) mod chunk;
 pub(super) mod digest;
+pub(super) mod footprint;
+pub(super) mod holds;
 mod lease;
 pub(super) mod retention;
 mod validation;
@@ -18,6 +20,7 @@ use super::keys;
 use super::tree::Pin;
 use super::values::large_bytes;
 use bytes::Bytes;
+use holds::Holds;
 use mareedb_ipc::wire::stable::command::{Item, LEVEL, PARTITION_LEVEL, Rules, SCALE_LEVEL, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::expiry::Expiry;
 use mareedb_ipc::wire::stable::log::{KeyRange, SnapshotMeta};
@@ -27,6 +30,7 @@ use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::{GroupId, NodeId, Revision, decode, decode_first, encode_into};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The base format version. The version is the first byte of the state record and applies to all records.
 const VERSION: u8 = 4;
@@ -325,6 +329,9 @@ pub(super) struct StateRecord {
     /// Present only in the group of the etcd API. It is encoded before all other fields.
     #[serde(skip)]
     pub(super) etcd: Option<EtcdState>,
+    /// The holds and claims, which are not encoded here. A replica reads them from their pairs when it is opened.
+    #[serde(skip)]
+    pub(super) holds: Arc<Holds>,
 }
 
 impl StateRecord {
@@ -351,6 +358,7 @@ impl StateRecord {
             extension: Extension::default(),
             partition: Partitioning::default(),
             etcd: None,
+            holds: Arc::default(),
         }
     }
 
@@ -375,6 +383,11 @@ impl StateRecord {
     /// Returns whether this is a partition of a split cluster that takes its revisions from tickets (ADR 55).
     pub(super) fn uses_tickets(&self) -> bool {
         self.level >= TICKET_LEVEL && self.partition.range.is_some()
+    }
+
+    /// Returns whether this group accepts rounds (ADR 70). Only the leader of the meta group proposes them.
+    pub(super) fn decides_transactions(&self) -> bool {
+        self.level >= TICKET_LEVEL && self.partition.range.is_none() && self.etcd.is_none() && !self.is_bft
     }
 
     /// Returns whether history expires with time. Otherwise it is kept until an etcd client compacts it.

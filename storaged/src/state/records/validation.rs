@@ -1,9 +1,11 @@
 //! Validates the pairs of a tree that is verified or received from another node.
 
+use super::holds::Claim;
 use super::{ExpiryTarget, IdempotencyRecord, Lease, Session, StateRecord, VersionRef, change_list, read};
 use crate::state::keys;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Election, Outcome};
+use mareedb_ipc::wire::stable::two_phase::Decision;
 
 /// Whether a raw pair is one that this version could have written.
 pub(crate) fn is_valid_record(key: &[u8], value: &[u8]) -> bool {
@@ -33,6 +35,12 @@ pub(crate) fn is_valid_record(key: &[u8], value: &[u8]) -> bool {
         Some(b'l') => keys::parse_lease(key).is_some() && read::<Lease>(value).is_ok(),
         Some(b'w') => keys::is_user_key(&key[1..]) && read::<ExpiryTarget>(value).is_ok(),
         Some(b'x') => keys::parse_due(key).is_some() && value.is_empty(),
+        Some(b'y') => keys::is_user_key(&key[1..]) && read::<u64>(value).is_ok(),
+        // The chunks of a hold are decoded together, when the tree is opened.
+        Some(b'p') => keys::parse_hold(key).is_some(),
+        Some(b'u') => key == keys::CLAIMS && read::<Vec<Claim>>(value).is_ok(),
+        Some(b'q') => keys::parse_decision(key).is_some() && read::<Decision>(value).is_ok(),
+        Some(b'n') => keys::parse_delivered(key).is_some() && read::<Revision>(value).is_ok(),
         Some(b'h') => keys::parse_history(key).is_some_and(|older| is_version(older.superseded.is_none())),
         Some(b'g') => {
             let older = keys::parse_garbage(key).and_then(|(_, key)| keys::parse_history(key));

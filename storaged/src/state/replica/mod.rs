@@ -21,6 +21,7 @@ use super::manifest::ListedReplica;
 use super::options::StoreOptions;
 use super::read::changes::Bookmarks;
 use super::read::counts::KeyCounts;
+use super::records::holds::Holds;
 use super::records::{self, StateRecord};
 use super::seal::{Sealed, Sealing};
 use super::tree::{Changes, Pin, Tree};
@@ -133,6 +134,9 @@ impl Replica {
         let mut state = StateRecord::read(&pin, &options.initial_rules)?;
         if listed.group.is_etcd() && state.etcd.is_none() {
             apply::etcd::initialize(&mut state);
+        }
+        if state.uses_tickets() {
+            state.holds = Arc::new(Holds::read(&pin)?);
         }
         tree.values().set_level(state.level);
         let writer = WriterState {

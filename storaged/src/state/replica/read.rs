@@ -128,12 +128,24 @@ impl Replica {
         match (&request.query, request.query.revision()) {
             (Query::Elections, _) => Ok(None),
             _ if view.state.is_restoring => Err(ReadError::Restoring),
+            (query, None) if request.min_index > 0 && is_held(query, view) => Err(ReadError::Held),
             (_, None) => Ok(None),
             (Query::Get { key, .. }, Some(at)) => view.at(key, &[&key[..], &[0]].concat(), at),
             (Query::Range { start, end, .. }, Some(at)) => view.at(start, end, at),
             (Query::Sorted(sorted), Some(at)) => view.at(&sorted.start, &sorted.end, at),
         }
     }
+}
+
+/// TXN-6: returns whether a transaction that is already acknowledged may still have to write one of the keys.
+fn is_held(query: &Query, view: &View) -> bool {
+    planted!(GetIgnoresHolds => return false);
+    view.state.holds.as_ref().is_some_and(|holds| match query {
+        Query::Get { key, .. } => holds.may_write(key, &[&key[..], &[0]].concat()),
+        Query::Range { start, end, .. } => holds.may_write(start, end),
+        Query::Sorted(sorted) => holds.may_write(&sorted.start, &sorted.end),
+        Query::Elections => false,
+    })
 }
 
 /// Rejects keys and bounds that no native key needs.

@@ -17,6 +17,7 @@ mod snapshot;
 mod split;
 #[cfg(any(feature = "faults", feature = "simulation"))]
 mod tampering;
+mod two_phase;
 pub(super) mod verify;
 
 use super::error::StoreError;

@@ -189,6 +189,13 @@ fn may_be_leaf_of(leaf: &Leaf, follows_clock: bool, entry: &LogEntry) -> bool {
     match unstamp(payload) {
         // `Advance` uses the revision in the command, regardless of the leader's clock.
         Ok((_, Command::Advance { .. })) => (leaf.kind, leaf.writes) == (Kind::Other, EMPTY),
+        // A round leaves the clock unchanged.
+        Ok((_, Command::Round(_))) => (leaf.kind, leaf.writes) == (Kind::Other, EMPTY),
+        // The writes of a part are in the entry that has held it.
+        Ok((_, Command::Finish { decision, .. })) => match leaf.kind {
+            Kind::Write => leaf.revision == decision.revision.0,
+            kind => (kind, leaf.writes) == (Kind::Other, EMPTY),
+        },
         Ok((stamp, _)) if follows_clock && after_stamp(payload).0.is_none() && leaf.revision < stamp.revision.0 => {
             false
         }

@@ -105,6 +105,7 @@ fn state_record_encoding_is_stable() {
         chain: None,
         extension: Extension::default(),
         partition: Default::default(),
+        holds: Default::default(),
     };
     let bytes = hex("04 85038a8e  01 02 09  01 02 03 016d  05 06 07 01 00 0a 0b  00 01 02 03 04  00  01 06 04  02 01");
     assert_eq!(state.encode(), bytes);

@@ -33,6 +33,7 @@ mod snapshot_install;
 mod split;
 mod split_cluster;
 mod tree_files;
+mod two_phase;
 mod values;
 
 const GROUP: GroupId = FIRST_DATA_GROUP;

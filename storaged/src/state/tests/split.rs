@@ -43,7 +43,7 @@ fn apply(store: &Store, group: GroupId, elapsed_ms: u32, commands: impl IntoIter
     let next = store.applied(group).unwrap().last_applied.map_or(0, |at| at.index + 1);
     // All revisions of these tests fit below the second ticket.
     let is_split = store.partitions().iter().any(|it| it.group == group && it.ticket_clock.is_some());
-    let ticket = is_split.then_some(Ticket { revision: Revision(0), term: 1 });
+    let ticket = is_split.then_some(Ticket { revision: Revision(0), term: 1, after: Revision(0) });
     let entry = |(index, command): (u64, Command)| LogEntry {
         position: LogPosition { term: 1, index },
         body: EntryBody::Normal(

@@ -21,18 +21,18 @@ const THIRD: GroupId = GroupId(CHILD.0 + 1);
 const RECOVERY: Command = Command::Advance { to: Revision(0) };
 
 /// One node's replicas, whose leaders take a new ticket for every write.
-struct Node {
-    store: Store,
+pub(super) struct Node {
+    pub(super) store: Store,
     _dir: tempfile::TempDir,
-    term: u64,
-    sequence: u64,
-    last_ticket: Revision,
+    pub(super) term: u64,
+    pub(super) sequence: u64,
+    pub(super) last_ticket: Revision,
     /// The time that the next entry logs.
-    elapsed_ms: u32,
+    pub(super) elapsed_ms: u32,
 }
 
 impl Node {
-    fn at_level(level: u32) -> Node {
+    pub(super) fn at_level(level: u32) -> Node {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path());
         store.create_replica(THIRD, ReplicaId(THIRD.0.into()), KeyRange::full()).unwrap();
@@ -42,24 +42,24 @@ impl Node {
         node
     }
 
-    fn entry(&mut self, group: GroupId, ticket: Option<Ticket>, command: &Command) -> LogEntry {
+    pub(super) fn entry(&mut self, group: GroupId, ticket: Option<Ticket>, command: &Command) -> LogEntry {
         let index = self.store.applied(group).unwrap().last_applied.map_or(0, |at| at.index + 1);
         let stamp = Stamp { revision: Revision(1), elapsed_ms: std::mem::take(&mut self.elapsed_ms) };
         let body = EntryBody::Normal(stamp.prepend_with(ticket, &encode_command(command)));
         LogEntry { position: LogPosition { term: self.term, index }, body }
     }
 
-    fn apply(&mut self, group: GroupId, ticket: Option<Ticket>, command: &Command) -> Outcome {
+    pub(super) fn apply(&mut self, group: GroupId, ticket: Option<Ticket>, command: &Command) -> Outcome {
         let entry = self.entry(group, ticket, command);
         decode(&self.store.apply(group, &[entry], 0).unwrap()[0].1).unwrap()
     }
 
-    fn ticket(&mut self) -> Option<Ticket> {
+    pub(super) fn ticket(&mut self) -> Option<Ticket> {
         self.last_ticket = ticket_after(self.last_ticket);
-        Some(Ticket { revision: self.last_ticket, term: self.term })
+        Some(Ticket { revision: self.last_ticket, term: self.term, after: Revision(0) })
     }
 
-    fn command(&mut self, group: GroupId, op: Op) -> Command {
+    pub(super) fn command(&mut self, group: GroupId, op: Op) -> Command {
         self.sequence += 1;
         let origin = SessionRef { session: RandomId(1), sequence: self.sequence, low_water: self.sequence };
         let epoch = self.store.partitions().iter().find(|it| it.group == group).unwrap().range.epoch;
@@ -67,7 +67,7 @@ impl Node {
     }
 
     /// Returns the revision and result of an operation, or `None` if its lease is unknown.
-    fn write(&mut self, group: GroupId, op: Op) -> Option<(Revision, OpResult)> {
+    pub(super) fn write(&mut self, group: GroupId, op: Op) -> Option<(Revision, OpResult)> {
         let (command, ticket) = (self.command(group, op), self.ticket());
         match self.apply(group, ticket, &command) {
             Outcome::Done(mut done) => Some((done.revision, done.results.remove(0))),
@@ -76,12 +76,12 @@ impl Node {
         }
     }
 
-    fn step(&mut self, group: GroupId, step: LeaseStep) -> Option<Revision> {
+    pub(super) fn step(&mut self, group: GroupId, step: LeaseStep) -> Option<Revision> {
         Some(self.write(group, Op::SharedLease(Box::new(step)))?.0)
     }
 
     /// Splits the keys at "m".
-    fn split(&mut self) {
+    pub(super) fn split(&mut self) {
         self.split_at(PARENT, "m", CHILD);
     }
 
@@ -93,7 +93,7 @@ impl Node {
         self.apply(child, None, &OPEN);
     }
 
-    fn read(&self, group: GroupId, query: Query) -> ReadResponse {
+    pub(super) fn read(&self, group: GroupId, query: Query) -> ReadResponse {
         self.store.read(&ReadRequest { group, epoch: 0, min_index: 0, query }).unwrap()
     }
 
@@ -101,16 +101,16 @@ impl Node {
         self.store.partitions().iter().find(|it| it.range.contains(key.as_bytes())).unwrap().group
     }
 
-    fn get(&self, key: &'static str) -> Option<Bytes> {
+    pub(super) fn get(&self, key: &'static str) -> Option<Bytes> {
         Some(self.read(self.group_of(key), Query::Get { key: key.into(), revision: None }).items.pop()?.value)
     }
 
-    fn grant(&mut self) -> u64 {
+    pub(super) fn grant(&mut self) -> u64 {
         self.write(PARENT, Op::Grant { ttl_ms: 1_000 }).unwrap().0.0
     }
 
     /// Attaches a key to a lease, and returns whether that succeeded. Its expiry writes "expired" to `target`.
-    fn attach(&mut self, key: &'static str, lease: u64, target: Option<&'static str>) -> bool {
+    pub(super) fn attach(&mut self, key: &'static str, lease: u64, target: Option<&'static str>) -> bool {
         let on_expiry = target.map(|key| Box::new(OnExpiry { key: key.into(), value: Some("expired".into()) }));
         let put =
             Op::PutExpiring { key: key.into(), value: "v".into(), lifetime: KeyLifetime::Lease(lease), on_expiry };
@@ -139,7 +139,7 @@ impl Node {
     }
 
     /// Grants a lease that the child adopts.
-    fn grant_shared(&mut self, ttl_ms: u64) -> u64 {
+    pub(super) fn grant_shared(&mut self, ttl_ms: u64) -> u64 {
         let lease = self.write(PARENT, Op::Grant { ttl_ms }).unwrap().0.0;
         let adopt = self.share(lease);
         self.step(CHILD, adopt).unwrap();
@@ -155,12 +155,12 @@ impl Node {
         is_released.then_some(LeaseStep::Narrow { leases, range: (range.start, range.end), released_at })
     }
 
-    fn query(&self, group: GroupId, kind: LocalQueryKind) -> LocalQueryResponse {
+    pub(super) fn query(&self, group: GroupId, kind: LocalQueryKind) -> LocalQueryResponse {
         self.store.local_query(&LocalQuery { group, epoch: 0, min_index: 0, kind }, 1 << 20).unwrap()
     }
 
     /// Returns the number of pairs in a keyspace of a partition.
-    fn pairs(&self, group: GroupId, space: &[u8]) -> usize {
+    pub(super) fn pairs(&self, group: GroupId, space: &[u8]) -> usize {
         let (pin, _) = self.store.replica(group).unwrap().pin();
         pin.range(Bound::Included(space.to_vec()), after_prefix(space)).count()
     }
@@ -183,14 +183,14 @@ impl Node {
     }
 
     /// Checks that a snapshot's receiver, which recounts all pairs, accepts both partitions.
-    fn assert_consistent(&self) {
+    pub(super) fn assert_consistent(&self) {
         let dir = tempfile::tempdir().unwrap();
         let other = open(dir.path());
         [PARENT, CHILD].into_iter().for_each(|group| copy(&self.store, &other, group));
     }
 }
 
-fn put(key: &'static str, value: &'static str) -> Op {
+pub(super) fn put(key: &'static str, value: &'static str) -> Op {
     Op::Put { key: key.into(), value: value.into() }
 }
 
@@ -204,8 +204,8 @@ fn part_6_a_write_needs_a_ticket_of_its_term_that_has_room_for_its_revision() {
     node.split();
     let (old, write) = (node.ticket().unwrap(), node.command(CHILD, put("x", "v")));
     node.term = 2;
-    let last_of_old = Ticket { revision: Revision(ticket_after(old.revision).0 - 1), term: 2 };
-    let overtaken = Ticket { revision: Revision(0), term: 2 };
+    let last_of_old = Ticket { revision: Revision(ticket_after(old.revision).0 - 1), term: 2, ..old };
+    let overtaken = Ticket { revision: Revision(0), term: 2, ..old };
     for ticket in [None, Some(old), Some(last_of_old), Some(overtaken)] {
         let entry = [node.entry(CHILD, ticket, &write)];
         // The second outcome is that of an entry which was applied before storaged restarted.

@@ -5,15 +5,19 @@ pub(super) mod ranges;
 pub(crate) mod validation;
 
 use super::batch::Batch;
+use super::two_phase::conflicts::{self, Blocked};
 use super::write::{self, Cause};
-use super::{ApplyContext, expiry, expiry_targets, restore, retained_prefixes, shared_leases};
+use super::{ApplyContext, expiry, expiry_elsewhere, expiry_targets, restore, retained_prefixes, shared_leases};
 use crate::state::error::StoreError;
 use crate::state::keys;
+use crate::state::records::footprint::Footprint;
+use crate::state::records::holds::Wanted;
 use crate::state::records::{Version, VersionRef};
 use mareedb_config::bounds;
 use mareedb_ipc::wire::stable::command::{
     Compare, CompareOp, CompareTarget, Item, Op, OpResult, Outcome, Txn, TxnResult, WATCH_LEVEL,
 };
+use mareedb_ipc::wire::stable::two_phase::TxnId;
 use mareedb_planted::planted;
 use validation::OPERATIONS_MAX;
 
@@ -41,6 +45,12 @@ impl From<StoreError> for Abort {
     }
 }
 
+impl From<Blocked> for Abort {
+    fn from(blocked: Blocked) -> Abort {
+        Abort::Rejected(blocked.into())
+    }
+}
+
 impl Abort {
     pub(super) fn invalid(message: impl Into<String>) -> Abort {
         Abort::Rejected(Outcome::Invalid { message: message.into() })
@@ -55,9 +65,13 @@ pub(super) fn transact(
 ) -> Result<Outcome, StoreError> {
     // PART-1: after a split, the keys determine whether a transaction belongs here. A group-wide operation has no keys,
     // so its epoch is checked instead.
-    let partition = &batch.state.partition;
-    let needs_epoch = partition.range.is_none() || txn.ops().any(|op| op.keys().is_none());
-    let (is_within, is_frozen) = (txn.is_within(context.range), partition.is_frozen());
+    let (partition, uses_tickets) = (&batch.state.partition, batch.state.uses_tickets());
+    // A gateway that knows of the boundary deletes both sides of it in one transaction.
+    let deletes_across =
+        |op: &Op| uses_tickets && matches!(op, Op::DeleteRange { start, end, .. } if !context.range.covers(start, end));
+    let needs_epoch = partition.range.is_none() || txn.ops().any(|op| op.keys().is_none() || deletes_across(op));
+    let is_within = if uses_tickets { txn.has_keys_within(context.range) } else { txn.is_within(context.range) };
+    let is_frozen = partition.is_frozen() || batch.state.holds.awaits_missed_split();
     planted!(EpochIgnored => let needs_epoch = false);
     planted!(ForeignKeysWritten => let is_within = true);
     planted!(SplitUnfrozen => let is_frozen = false);
@@ -81,12 +95,17 @@ pub(super) fn transact(
     if batch.state.extension.is_restoring() && !is_restore_step {
         return Ok(Outcome::Restoring);
     }
-    let mut succeeded = true;
-    for compare in &txn.compare {
-        succeeded &= evaluate(batch, compare)?;
+    let blocked = match txn.success[..] {
+        [Op::Restore(_) | Op::Replace(_)] => conflicts::check_partition(batch, Wanted::Partition)?,
+        _ => conflicts::check_write(batch, || Footprint::of(txn))?,
+    };
+    planted!(WriteIgnoresHolds => let blocked = None);
+    if let Some(blocked) = blocked {
+        return Ok(blocked.into());
     }
+    let succeeded = comparisons_hold(batch, txn)?;
     let ops = if succeeded { &txn.success } else { &txn.failure };
-    if !within_quota(batch, ops, context.rules.quota_bytes)? {
+    if !within_quota(batch, ops, context.rules.quota_bytes, None)? {
         return Ok(Outcome::QuotaExceeded);
     }
     // TXN-1: either all operations take effect at one revision, or none do. No savepoint is needed for plain puts and
@@ -114,7 +133,7 @@ pub(super) fn transact(
     }
 }
 
-fn run_all(batch: &mut Batch, ops: &[Op], context: &ApplyContext) -> Result<Vec<OpResult>, Abort> {
+pub(super) fn run_all(batch: &mut Batch, ops: &[Op], context: &ApplyContext) -> Result<Vec<OpResult>, Abort> {
     let may_collide = ops.iter().any(Op::writes_unnamed_keys);
     let mut results = Vec::with_capacity(ops.len());
     let mut bytes = 0;
@@ -135,18 +154,20 @@ fn run_all(batch: &mut Batch, ops: &[Op], context: &ApplyContext) -> Result<Vec<
 }
 
 /// Returns whether the operations keep the data within the quota, or at least do not grow it. The quota counts the size
-/// of keys and values, which is equal on all replicas, rather than disk usage.
-fn within_quota(batch: &Batch, ops: &[Op], quota: u64) -> Result<bool, StoreError> {
+/// of keys and values, which is equal on all replicas, rather than disk usage. It includes what the holds of other
+/// transactions than `own` may add.
+pub(super) fn within_quota(batch: &Batch, ops: &[Op], quota: u64, own: Option<TxnId>) -> Result<bool, StoreError> {
     if quota == 0 {
         return Ok(true);
     }
+    let used = batch.state.data_bytes + batch.state.holds.reserved_bytes(own);
     let (mut added, mut removed) = (0, 0);
     for op in ops {
         if let Op::Put { key, value } | Op::PutExpiring { key, value, .. } = op {
             added += write::size(key, Some(value));
         }
     }
-    if batch.state.data_bytes + added <= quota {
+    if used + added <= quota {
         return Ok(true);
     }
     for key in ops.iter().filter_map(Op::written_key) {
@@ -154,7 +175,11 @@ fn within_quota(batch: &Batch, ops: &[Op], quota: u64) -> Result<bool, StoreErro
             removed += write::size(key, VersionRef::decode(&old)?.value);
         }
     }
-    Ok(added <= removed || batch.state.data_bytes + (added - removed) <= quota)
+    Ok(added <= removed || used + (added - removed) <= quota)
+}
+
+pub(super) fn comparisons_hold(batch: &Batch, txn: &Txn) -> Result<bool, StoreError> {
+    txn.compare.iter().try_fold(true, |all, compare| Ok(evaluate(batch, compare)? && all))
 }
 
 fn evaluate(batch: &Batch, compare: &Compare) -> Result<bool, StoreError> {
@@ -216,7 +241,10 @@ fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> R
         Op::Grant { ttl_ms } => expiry::grant(batch, context.revision.0, *ttl_ms, context)?,
         Op::Renew { leases } => expiry::renew(batch, leases, context)?,
         Op::Revoke { lease } => expiry::revoke(batch, *lease)?,
-        Op::ExpireDue => expiry::expire_due(batch, None, false)?,
+        Op::ExpireDue => {
+            let result = expiry::expire_due(batch, None, false)?;
+            expiry_elsewhere::take_result(batch).unwrap_or(result)
+        }
         Op::Retain { prefix, history_ms } => retained_prefixes::set(&mut batch.state, prefix, *history_ms)?,
         Op::Restore(step) => restore::step(batch, step, context)?,
         Op::AbandonRestore => restore::abandon(batch),
@@ -225,11 +253,19 @@ fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> R
         Op::AdoptLease { .. } if batch.state.uses_tickets() => {
             return Err(Abort::Rejected(Outcome::WrongEpoch { epoch: context.range.epoch }));
         }
-        Op::SharedLease(step) => shared_leases::run(batch, step)?,
+        Op::SharedLease(step) => {
+            let result = shared_leases::run(batch, step)?;
+            expiry_elsewhere::take_result(batch).unwrap_or(result)
+        }
         Op::AdoptLease { lease } => expiry::adopt(batch, *lease)?,
         Op::ExpireLeases { leases } => expiry::expire_adopted(batch, leases)?,
         Op::Etcd(_) => return Err(Abort::Rejected(Outcome::Unsupported)),
     })
+}
+
+/// Returns whether results are small enough for one outcome.
+pub(super) fn fit_one_outcome<'a>(results: impl Iterator<Item = &'a OpResult>) -> bool {
+    results.map(result_bytes).sum::<usize>() <= RESULT_BYTES_MAX
 }
 
 fn result_bytes(result: &OpResult) -> usize {
@@ -249,6 +285,7 @@ fn result_bytes(result: &OpResult) -> usize {
         | OpResult::Restore { .. }
         | OpResult::LeasesEnded { .. }
         | OpResult::LeasesEndedAt { .. }
+        | OpResult::ExpiresElsewhere { .. }
         | OpResult::Etcd(_) => 0,
     }
 }

@@ -99,7 +99,7 @@ fn invalid_op(op: &Op) -> Option<String> {
 }
 
 /// Returns the reason why a transaction is invalid, if any.
-pub(super) fn invalid_reason(txn: &Txn) -> Option<String> {
+pub(crate) fn invalid_reason(txn: &Txn) -> Option<String> {
     let counts = [txn.compare.len(), txn.success.len(), txn.failure.len()];
     if let Some(count) = counts.iter().find(|count| **count > OPERATIONS_MAX) {
         return Some(format!("{count} operations, at most {OPERATIONS_MAX}"));

@@ -127,6 +127,11 @@ impl Model {
             | Command::Sweep
             | Command::Advance { .. }
             | Command::WriteAfter { .. } => unreachable!("partition commands are tested in `split`"),
+            Command::Hold(_)
+            | Command::Release { .. }
+            | Command::Commit(_)
+            | Command::Round(_)
+            | Command::Finish { .. } => unreachable!("transactions across partitions are tested in `two_phase`"),
             Command::WriteBy { .. } => unreachable!("writes with a user are tested in `data`"),
             Command::Seal => unreachable!("seals are tested in `chain`"),
             Command::Signed { .. } => unreachable!("signed writes are tested in `bft`"),

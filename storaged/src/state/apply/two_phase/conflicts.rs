@@ -1,0 +1,186 @@
+//! Decides whether a command has to wait for a hold (TXN-2).
+//!
+//! The state machine has no queue. A command that has to wait is rejected, and its sender repeats it. The command leaves
+//! a claim, which bars new holds of what it needs until it succeeds or the claim lapses.
+
+use crate::state::apply::batch::Batch;
+use crate::state::error::StoreError;
+use crate::state::keys;
+use crate::state::records::footprint::{Contended, Footprint, record_name};
+use crate::state::records::holds::{Claim, Holds, Wanted};
+use bytes::Bytes;
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::stable::command::{IdempotencyKey, Outcome};
+use mareedb_ipc::wire::stable::two_phase::{HOLD_MS, Hold};
+use mareedb_planted::planted;
+use std::sync::Arc;
+
+/// The lifetime of a claim on keys or a lease, in milliseconds of revisions. Senders repeat a command sooner than that.
+const CLAIM_MS: u64 = 100;
+/// The lifetime of a claim on the whole partition. It outlasts the holds, because a leader repeats a split less often.
+const PARTITION_CLAIM_MS: u64 = HOLD_MS * 3 / 2;
+/// Maximum number of claims on keys and leases. They share one pair.
+const CLAIMS_MAX: usize = 64;
+/// Maximum number of holds in a partition. Each write is checked against all of them.
+const HOLDS_MAX: usize = if cfg!(test) { 8 } else { 1_024 };
+/// The total size of a partition's holds from which it accepts no further one.
+const HELD_BYTES_MAX: usize = 32 << 20;
+
+/// The rejection of a command that has to wait. It names the first contended key, or is empty.
+pub(in crate::state::apply) struct Blocked(Bytes);
+
+impl From<Blocked> for Outcome {
+    fn from(Blocked(key): Blocked) -> Outcome {
+        Outcome::Blocked { key }
+    }
+}
+
+fn blocked_by(contended: &Contended) -> Blocked {
+    match contended {
+        Contended::Keys((start, _)) => Blocked(start.clone()),
+        Contended::IdempotencyKey => Blocked(Bytes::new()),
+    }
+}
+
+fn store_claims(batch: &mut Batch, claims: Vec<Claim>) -> Result<(), StoreError> {
+    if claims == batch.state.holds.claims {
+        return Ok(());
+    }
+    if claims.is_empty() {
+        batch.remove(keys::CLAIMS.to_vec())?;
+    } else {
+        batch.put(keys::CLAIMS.to_vec(), &claims)?;
+    }
+    Arc::make_mut(&mut batch.state.holds).claims = claims;
+    Ok(())
+}
+
+/// Adds or extends claims.
+fn claim(batch: &mut Batch, all: impl IntoIterator<Item = Wanted>) -> Result<(), StoreError> {
+    planted!(WritersStarve => return Ok(()));
+    let mut claims = batch.state.holds.claims.clone();
+    for wanted in all {
+        let is_partition = matches!(wanted, Wanted::Partition | Wanted::MissedSplit);
+        let lifetime = Revision::from_unix_ms(if is_partition { PARTITION_CLAIM_MS } else { CLAIM_MS });
+        let until = Revision(batch.state.clock.0.saturating_add(lifetime.0));
+        claims.retain(|claim| claim.wanted != wanted);
+        if is_partition || claims.len() < CLAIMS_MAX {
+            claims.push(Claim { wanted, until });
+        }
+    }
+    store_claims(batch, claims)
+}
+
+pub(in crate::state::apply) fn drop_claims(
+    batch: &mut Batch,
+    is_dropped: impl Fn(&Claim) -> bool,
+) -> Result<(), StoreError> {
+    let claims = &batch.state.holds.claims;
+    if !claims.iter().any(&is_dropped) {
+        return Ok(());
+    }
+    let remaining = claims.iter().filter(|claim| !is_dropped(claim)).cloned().collect();
+    store_claims(batch, remaining)
+}
+
+/// Checks an ordinary write or an expiry. `footprint` is called only if anything is held or claimed.
+pub(in crate::state::apply) fn check_write(
+    batch: &mut Batch,
+    footprint: impl FnOnce() -> Footprint,
+) -> Result<Option<Blocked>, StoreError> {
+    if batch.state.holds.is_idle() {
+        return Ok(None);
+    }
+    let own = footprint();
+    let conflicts: Vec<_> = batch.state.holds.others(None).filter_map(|it| own.conflict_with(&it.footprint)).collect();
+    let Some(blocked) = conflicts.first().map(blocked_by) else {
+        drop_claims(batch, |claim| matches!(&claim.wanted, Wanted::Keys(span) if own.used.covers(span)))?;
+        return Ok(None);
+    };
+    let spans = conflicts.into_iter().filter_map(|it| if let Contended::Keys(span) = it { Some(span) } else { None });
+    claim(batch, spans.map(Wanted::Keys))?;
+    Ok(Some(blocked))
+}
+
+/// Checks the idempotency key of an ordinary write. A retry of a held transaction may have become one in a split.
+pub(in crate::state::apply) fn check_idempotency_key(batch: &Batch, key: Option<&IdempotencyKey>) -> Option<Blocked> {
+    planted!(RetryIgnoresHold => return None);
+    let key = key?;
+    let is_held =
+        batch.state.holds.others(None).any(|it| it.footprint.idempotency.as_deref() == Some(record_name(key)));
+    is_held.then(|| Blocked(Bytes::new()))
+}
+
+/// Checks a command that stops leases from accepting keys.
+pub(in crate::state::apply) fn check_closing(batch: &mut Batch, leases: &[u64]) -> Result<Option<Blocked>, StoreError> {
+    planted!(LeaseIgnoresHolds => return Ok(None));
+    let held: Vec<_> =
+        leases.iter().filter(|id| batch.state.holds.has_lease(**id)).map(|id| Wanted::Lease(*id)).collect();
+    if held.is_empty() {
+        return Ok(None);
+    }
+    claim(batch, held)?;
+    Ok(Some(Blocked(Bytes::new())))
+}
+
+/// Checks a command that needs a partition without holds.
+pub(in crate::state::apply) fn check_partition(
+    batch: &mut Batch,
+    wanted: Wanted,
+) -> Result<Option<Blocked>, StoreError> {
+    if batch.state.holds.by_id.is_empty() {
+        return Ok(None);
+    }
+    claim(batch, [wanted])?;
+    Ok(Some(Blocked(Bytes::new())))
+}
+
+/// Returns the reason why a transaction may not acquire a new hold yet, apart from the existing holds.
+fn barred(holds: &Holds, own: &Footprint) -> Option<Blocked> {
+    if holds.by_id.len() >= HOLDS_MAX || holds.by_id.values().map(|it| it.bytes).sum::<usize>() >= HELD_BYTES_MAX {
+        return Some(Blocked(Bytes::new()));
+    }
+    // Two parts that each read what the other has claimed must not bar each other.
+    let is_claimant = holds.claims.iter().any(|claim| is_satisfied_by(claim, own));
+    holds.claims.iter().find_map(|claim| match &claim.wanted {
+        Wanted::KeysForPart((start, end)) if is_claimant || own.written.overlaps(start, end) => None,
+        Wanted::Keys((start, end)) | Wanted::KeysForPart((start, end)) => {
+            own.used.overlaps(start, end).then(|| Blocked(start.clone()))
+        }
+        Wanted::Lease(id) => own.leases.contains(id).then(|| Blocked(Bytes::new())),
+        Wanted::Partition | Wanted::MissedSplit => Some(Blocked(Bytes::new())),
+    })
+}
+
+fn is_satisfied_by(claim: &Claim, part: &Footprint) -> bool {
+    matches!(&claim.wanted, Wanted::KeysForPart(span) if part.written.covers(span))
+}
+
+/// Checks a part that is to be held.
+pub(super) fn check_part(batch: &mut Batch, hold: &Hold, own: &Footprint) -> Result<Option<Blocked>, StoreError> {
+    let holds = &batch.state.holds;
+    let conflict = holds.others(Some(hold.id)).find_map(|other| {
+        let conflict = own.conflict_with(&other.footprint);
+        planted!(HoldIgnoresHolds if matches!(conflict, Some(Contended::Keys(_))) => return None);
+        planted!(RetryIgnoresHold if conflict == Some(Contended::IdempotencyKey) => return None);
+        conflict
+    });
+    if let Some(conflict) = conflict {
+        let blocked = blocked_by(&conflict);
+        if let Contended::Keys(span) = conflict
+            && hold.waits
+            && own.written.covers(&span)
+        {
+            claim(batch, [Wanted::KeysForPart(span)])?;
+        }
+        return Ok(Some(blocked));
+    }
+    // A claim may be waiting for this very transaction, so it cannot bar a further hold.
+    if !holds.by_id.contains_key(&hold.id)
+        && let Some(blocked) = barred(holds, own)
+    {
+        return Ok(Some(blocked));
+    }
+    drop_claims(batch, |claim| is_satisfied_by(claim, own))?;
+    Ok(None)
+}

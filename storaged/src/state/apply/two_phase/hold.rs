@@ -1,0 +1,167 @@
+//! Holds a partition's part of a transaction: runs both branches without keeping their changes, and stores those.
+
+use super::conflicts;
+use crate::state::apply::batch::Batch;
+use crate::state::apply::txn::{self, Abort, validation};
+use crate::state::apply::{ApplyContext, dedup, write};
+use crate::state::error::StoreError;
+use crate::state::keys;
+use crate::state::records::VersionRef;
+use crate::state::records::footprint::{Footprint, record_name, span_of};
+use crate::state::records::holds::{Effects, HeldWrite, HoldRecord};
+use bytes::Bytes;
+use mareedb_ipc::wire::stable::command::{Op, OpResult, Outcome, TxnResult};
+use mareedb_ipc::wire::stable::two_phase::{Branch, HOLD_MS, Held, Hold, PENDING, TxnId};
+use mareedb_ipc::wire::{Revision, encode};
+use mareedb_planted::planted;
+
+/// Applies a `Hold` unless it is a duplicate, and returns its encoded outcome.
+pub(in crate::state::apply) fn run(
+    batch: &mut Batch,
+    hold: &Hold,
+    context: &ApplyContext,
+) -> Result<Bytes, StoreError> {
+    dedup::once_per_session(batch, hold.origin, context, |batch| {
+        let rejected = |outcome: Outcome| Ok(Bytes::from(encode(&outcome)));
+        if !batch.state.uses_tickets() {
+            return rejected(Outcome::Unsupported);
+        }
+        if hold.replaces && !batch.state.holds.by_id.contains_key(&hold.id) {
+            return rejected(Outcome::Aborted);
+        }
+        if let Some(result) = hold.result.as_ref().filter(|_| hold.replaces) {
+            return Ok(encode(&add_result(batch, hold.id, result)?).into());
+        }
+        batch.user.clone_from(&hold.by);
+        let outcome =
+            dedup::once_per_key(batch, hold.idempotency.clone(), context, |batch| acquire(batch, hold, context));
+        batch.user.clear();
+        outcome
+    })
+}
+
+fn new_deadline(batch: &Batch) -> Revision {
+    Revision(batch.state.clock.0.saturating_add(Revision::from_unix_ms(HOLD_MS).0))
+}
+
+/// Adds the transaction's result to an existing hold.
+fn add_result(batch: &mut Batch, id: TxnId, result: &TxnResult) -> Result<Outcome, StoreError> {
+    let (old, deadline) = (HoldRecord::clone(&batch.state.holds.by_id[&id].record), new_deadline(batch));
+    super::store(batch, id, HoldRecord { deadline, result: Some(result.clone()), ..old })?;
+    let (success, failure) = (Branch::Done(Vec::new()), Branch::Done(Vec::new()));
+    Ok(Outcome::Held(Box::new(Held { deadline, succeeded: true, success, failure })))
+}
+
+/// Returns what a part holds, including what its transaction already holds here.
+fn footprint_of(batch: &Batch, hold: &Hold) -> Footprint {
+    let mut footprint = Footprint::of(&hold.part);
+    footprint.idempotency = hold.idempotency.as_ref().map(|key| record_name(key).to_owned());
+    if hold.exclusive {
+        footprint.written = footprint.used.clone();
+    }
+    match batch.state.holds.by_id.get(&hold.id) {
+        Some(earlier) => footprint.including(&earlier.record.footprint),
+        None => footprint,
+    }
+}
+
+/// Returns the reason why this partition cannot hold a part, whatever else it holds.
+fn rejection(batch: &Batch, hold: &Hold, footprint: &Footprint, context: &ApplyContext) -> Option<Outcome> {
+    // TXN-5: the pairs must not change during a split (PART-2), and the keys may have moved since the gateway planned.
+    let is_here = footprint.used.0.iter().all(|(start, end)| context.range.covers(start, end))
+        && !batch.state.partition.is_frozen();
+    planted!(HoldIgnoresSplit => let is_here = true);
+    if !is_here {
+        return Some(Outcome::WrongEpoch { epoch: context.range.epoch });
+    }
+    let is_group_wide = hold.part.ops().any(|op| op.keys().is_none());
+    let invalid = validation::invalid_user(&hold.by)
+        .or_else(|| {
+            is_group_wide.then(|| "an operation without keys is part of a transaction across partitions".into())
+        })
+        .or_else(|| validation::invalid_reason(&hold.part));
+    if let Some(message) = invalid {
+        return Some(Outcome::Invalid { message });
+    }
+    batch.state.extension.is_restoring().then_some(Outcome::Restoring)
+}
+
+fn acquire(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Result<Outcome, StoreError> {
+    let footprint = footprint_of(batch, hold);
+    if let Some(outcome) = rejection(batch, hold, &footprint, context) {
+        return Ok(outcome);
+    }
+    if let Some(blocked) = conflicts::check_part(batch, hold, &footprint)? {
+        return Ok(blocked.into());
+    }
+    let succeeded = txn::comparisons_hold(batch, &hold.part)?;
+    let (success, success_effects) = match succeeded {
+        true => rehearse(batch, hold.id, &hold.part.success, context)?,
+        false => (Branch::Impossible, Effects::default()),
+    };
+    let (mut failure, failure_effects) = rehearse(batch, hold.id, &hold.part.failure, context)?;
+    if let (Branch::Done(success), Branch::Done(results)) = (&success, &failure)
+        && !txn::fit_one_outcome(success.iter().chain(results))
+    {
+        failure = Branch::Omitted;
+    }
+    let deadline = new_deadline(batch);
+    let record = HoldRecord {
+        deadline,
+        footprint,
+        success: success_effects,
+        failure: failure_effects,
+        clock_ms: batch.state.extension.clock_ms,
+        user: hold.by.clone(),
+        is_expiry: hold.is_expiry,
+        idempotency: hold.idempotency.clone(),
+        result: hold.result.clone(),
+    };
+    super::store(batch, hold.id, record)?;
+    Ok(Outcome::Held(Box::new(Held { deadline, succeeded, success, failure })))
+}
+
+/// Runs a branch at the revision [`PENDING`], and rolls it back.
+fn rehearse(batch: &mut Batch, id: TxnId, ops: &[Op], context: &ApplyContext) -> Result<(Branch, Effects), StoreError> {
+    if !txn::within_quota(batch, ops, context.rules.quota_bytes, Some(id))? {
+        return Ok((Branch::QuotaExceeded, Effects::default()));
+    }
+    batch.set_savepoint();
+    let (clock, data_bytes) = (std::mem::replace(&mut batch.state.clock, PENDING), batch.state.data_bytes);
+    let rehearsed = match txn::run_all(batch, ops, context) {
+        Ok(results) => {
+            let (writes, cleared) = (pending_writes(batch)?, cleared_spans(ops, &results));
+            let growth = batch.state.data_bytes.saturating_sub(data_bytes);
+            (Branch::Done(results), Effects { writes, cleared, growth })
+        }
+        Err(Abort::Rejected(Outcome::LeaseUnknown { lease })) => (Branch::LeaseUnknown(lease), Effects::default()),
+        Err(Abort::Rejected(Outcome::Invalid { message })) => (Branch::Invalid(message), Effects::default()),
+        Err(Abort::Rejected(other)) => unreachable!("TXN-2: an operation on keys was rejected with {other:?}"),
+        Err(Abort::Failed(error)) => return Err(error),
+    };
+    batch.roll_back();
+    batch.state.clock = clock;
+    Ok(rehearsed)
+}
+
+/// Returns the writes that the current entry has made.
+fn pending_writes(batch: &Batch) -> Result<Vec<HeldWrite>, StoreError> {
+    let held = |write: &write::KeyWrite| -> Result<HeldWrite, StoreError> {
+        let version = batch.get(&keys::current(&write.key))?;
+        let expiry = version.as_deref().map(VersionRef::decode).transpose()?.and_then(|version| version.expiry);
+        Ok(HeldWrite { key: write.key.clone(), value: write.value.clone(), expiry })
+    };
+    batch.written.writes.iter().map(held).collect()
+}
+
+fn cleared_spans(ops: &[Op], results: &[OpResult]) -> Vec<(Bytes, Bytes)> {
+    let cleared = ops.iter().zip(results).filter_map(|pair| match pair {
+        (Op::Delete { key }, _) => Some(span_of(key)),
+        (_, OpResult::Take { item: Some(item), .. }) => Some(span_of(&item.key)),
+        (Op::DeleteRange { start, end, .. }, OpResult::DeleteRange { next, .. }) => {
+            Some((start.clone(), next.as_ref().unwrap_or(end).clone()))
+        }
+        _ => None,
+    });
+    cleared.collect()
+}

@@ -1,0 +1,115 @@
+//! Decides transactions in the meta group, and stores each decision until its partition has applied it.
+
+use crate::state::apply::batch::Batch;
+use crate::state::apply::{ApplyContext, dedup};
+use crate::state::error::StoreError;
+use crate::state::keys;
+use bytes::Bytes;
+use mareedb_ipc::wire::stable::command::Outcome;
+use mareedb_ipc::wire::stable::ticket::Ticket;
+use mareedb_ipc::wire::stable::two_phase::{
+    Commit, Decision, PARTICIPANTS_MAX, ROUND_COMMITS_MAX, Round, revision_in_round,
+};
+use mareedb_ipc::wire::{GroupId, LogPosition, Revision, encode};
+use mareedb_planted::planted;
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+/// Returns the revision above which a round in the entry of `term` commits, or `None` if it may not commit anything.
+///
+/// TXN-3: the leader of a later term has issued tickets above this one, without the round's decisions.
+fn base_of(round: &Round, ticket: Option<Ticket>, term: u64) -> Option<Revision> {
+    planted!(RoundOutlivesTerm => let term = ticket.map_or(term, |ticket| ticket.term));
+    match ticket {
+        _ if round.commits.is_empty() => Some(Revision(0)),
+        Some(ticket) if ticket.term == term && round.commits.len() <= ROUND_COMMITS_MAX => Some(ticket.revision),
+        _ => None,
+    }
+}
+
+const NEEDS_TICKET: Outcome = Outcome::NeedsTicket { above: Revision(0) };
+
+pub(in crate::state::apply) fn run(
+    batch: &mut Batch,
+    round: &Round,
+    context: &ApplyContext,
+) -> Result<Outcome, StoreError> {
+    let Some(base) = base_of(round, context.ticket, context.term) else { return Ok(NEEDS_TICKET) };
+    for (group, clock) in &round.delivered {
+        forget(batch, *group, *clock)?;
+    }
+    let (mut outcomes, mut addressed) = (Vec::with_capacity(round.commits.len()), BTreeSet::new());
+    for (position, commit) in round.commits.iter().enumerate() {
+        outcomes.push(dedup::once_per_session(batch, commit.origin, context, |batch| {
+            Ok(encode(&decide(batch, commit, revision_in_round(base, position), &mut addressed)?).into())
+        })?);
+    }
+    for group in addressed {
+        if batch.get(&keys::delivered(group))?.is_none() {
+            batch.put(keys::delivered(group), &Revision(0))?;
+        }
+    }
+    Ok(Outcome::Round(outcomes))
+}
+
+fn decide(
+    batch: &mut Batch,
+    commit: &Commit,
+    revision: Revision,
+    addressed: &mut BTreeSet<GroupId>,
+) -> Result<Outcome, StoreError> {
+    let count = commit.participants.len();
+    if !(1..=PARTICIPANTS_MAX).contains(&count) {
+        return Ok(Outcome::Invalid {
+            message: format!("a transaction of {count} partitions, 1 to {PARTICIPANTS_MAX}"),
+        });
+    }
+    // TXN-3: a partition may have dropped its hold by now.
+    let is_late = revision > commit.deadline;
+    planted!(DeadlineIgnored => let is_late = false);
+    if is_late {
+        return Ok(Outcome::Aborted);
+    }
+    for (group, decision) in commit.decisions(revision) {
+        batch.put(keys::decision(group, revision), &decision)?;
+        addressed.insert(group);
+    }
+    Ok(Outcome::Committed { revision })
+}
+
+/// Deletes the decisions that a partition has applied. Its `n` pair lets later scans skip their tombstones.
+fn forget(batch: &mut Batch, group: GroupId, clock: Revision) -> Result<(), StoreError> {
+    let Some(forgotten) = batch.read::<Revision>(&keys::delivered(group))?.filter(|it| *it < clock) else {
+        return Ok(());
+    };
+    let (from, to) = (keys::decision(group, forgotten.next()), Bound::Included(keys::decision(group, clock)));
+    let pairs = batch.range(from, to, usize::MAX)?;
+    if let Some((_, last)) = pairs.last().and_then(|(key, _)| keys::parse_decision(key)) {
+        batch.put(keys::delivered(group), &last)?;
+    }
+    for (key, value) in pairs {
+        batch.replace(key, Some(&value), None);
+    }
+    Ok(())
+}
+
+/// Returns the outcome of a round that was already applied.
+pub(in crate::state::apply) fn stored_outcome(
+    batch: &Batch,
+    round: &Round,
+    ticket: Option<Ticket>,
+    at: LogPosition,
+) -> Result<Outcome, StoreError> {
+    let Some(base) = base_of(round, ticket, at.term) else { return Ok(NEEDS_TICKET) };
+    let outcome = |(position, commit): (usize, &Commit)| -> Result<Bytes, StoreError> {
+        // The leader must learn of every decision, even if the gateway has given up and its session has moved on.
+        let revision = revision_in_round(base, position);
+        if let Some(home) = commit.participants.first()
+            && batch.read::<Decision>(&keys::decision(*home, revision))?.is_some_and(|it| it.id == commit.id)
+        {
+            return Ok(encode(&Outcome::Committed { revision }).into());
+        }
+        dedup::stored_outcome(batch, commit.origin)
+    };
+    Ok(Outcome::Round(round.commits.iter().enumerate().map(outcome).collect::<Result<_, _>>()?))
+}

@@ -1,0 +1,164 @@
+//! Tests how expiry and leases wait for holds, and how keys expire whose `on_expiry` put writes another partition.
+
+use super::*;
+use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
+use mareedb_ipc::wire::stable::shared_lease::LeaseStep;
+
+const TTL: KeyLifetime = KeyLifetime::Ttl(1_000);
+
+impl Node {
+    /// Advances the expiry clock, but not the revisions, so that holds remain. Returns the result of `ExpireDue`.
+    fn expire_in(&mut self, group: GroupId, ms: u32) -> OpResult {
+        self.elapsed_ms = ms;
+        self.write(group, Op::ExpireDue).unwrap().1
+    }
+
+    fn lease_step(&mut self, group: GroupId, step: LeaseStep) -> OpResult {
+        self.write(group, Op::SharedLease(Box::new(step))).unwrap().1
+    }
+
+    /// Deletes a key as the gateway's transaction would.
+    fn expire_by_transaction(&mut self, group: GroupId, key: &'static str) {
+        self.hold(group, Hold { is_expiry: true, ..part(9, Op::Delete { key: key.into() }) });
+        self.commit(group, 9);
+    }
+}
+
+fn reported(result: OpResult) -> Vec<Bytes> {
+    let OpResult::ExpiresElsewhere { items } = result else { return Vec::new() };
+    items.into_iter().map(|item| item.key).collect()
+}
+
+fn end(lease: u64, ended_at: Option<Revision>) -> LeaseStep {
+    LeaseStep::End { leases: vec![lease], has_expired: true, ended_at }
+}
+
+#[test]
+fn txn_2_expiry_skips_a_held_key_and_a_key_with_a_held_target() {
+    let mut node = split_node();
+    for (key, target) in [("n", None), ("o", Some("target")), ("p", None)] {
+        node.write(CHILD, expiring(key, TTL, target));
+    }
+    node.hold(CHILD, part(1, all_of([get("n"), get("target")])));
+    assert_eq!(node.expire_in(CHILD, 2_000), OpResult::Expire { more: false });
+    let exists = |node: &Node| ["n", "o", "p", "target"].map(|key| node.get(key).is_some());
+    assert_eq!(exists(&node), [true, true, false, false], "TXN-2");
+    assert!(is_blocked(&node.try_hold(CHILD, part(2, get("n")))), "the expiry is first");
+    node.commit(CHILD, 1);
+    node.expire_in(CHILD, 0);
+    assert_eq!(exists(&node), [false, false, false, true]);
+    node.assert_consistent();
+}
+
+#[test]
+fn txn_2_a_lease_ends_only_after_the_parts_that_use_it_or_its_keys() {
+    for reads_key in [false, true] {
+        let mut node = split_node();
+        let lease = node.grant();
+        assert!(node.attach("a", lease, None) && node.attach("lock", lease, None));
+        node.hold(
+            PARENT,
+            part(1, if reads_key { get("lock") } else { expiring("b", KeyLifetime::Lease(lease), None) }),
+        );
+        assert!(is_blocked(&node.try_write(PARENT, Op::Revoke { lease })), "TXN-2");
+        node.expire_in(PARENT, 2_000);
+        assert!(node.get("a").is_some(), "TXN-2");
+        node.commit(PARENT, 1);
+        node.expire_in(PARENT, 10);
+        assert_eq!(["a", "b", "lock"].map(|key| node.get(key)), [None, None, None]);
+        node.assert_consistent();
+    }
+}
+
+#[test]
+fn an_adopter_closes_and_ends_a_lease_only_after_its_holds() {
+    let mut node = split_node();
+    let lease = node.grant_shared(1_000);
+    let step = |step| Op::SharedLease(Box::new(step));
+    let close = step(LeaseStep::Close { leases: vec![lease] });
+    node.hold(CHILD, part(1, expiring("x", KeyLifetime::Lease(lease), None)));
+    for op in [close.clone(), Op::ExpireLeases { leases: vec![lease] }] {
+        assert!(is_blocked(&node.try_write(CHILD, op)));
+    }
+    let revision = node.commit(CHILD, 1);
+    node.write(CHILD, close);
+    node.hold(CHILD, part(2, get("x")));
+    assert!(is_blocked(&node.try_write(CHILD, step(end(lease, Some(revision))))));
+    node.commit(CHILD, 2);
+    node.lease_step(CHILD, end(lease, Some(revision)));
+    assert_eq!(node.get("x"), None);
+}
+
+#[test]
+fn lease_1_the_ttl_of_a_held_put_starts_when_it_is_finished() {
+    let mut node = split_node();
+    node.hold(CHILD, part(1, expiring("x", TTL, None)));
+    node.elapsed_ms = 900;
+    node.commit(CHILD, 1);
+    node.expire_in(CHILD, 1_400);
+    assert!(node.get("x").is_some());
+    node.expire_in(CHILD, 100);
+    assert_eq!(node.get("x"), None);
+}
+
+#[test]
+fn lease_9_a_part_that_deletes_an_absent_target_prevents_its_put() {
+    let mut node = split_node();
+    let lease = node.grant_shared(1_000);
+    assert!(node.attach("x", lease, Some("target")));
+    let ended_at = node.step(CHILD, LeaseStep::Close { leases: vec![lease] });
+    node.hold(CHILD, part(1, Op::Delete { key: "target".into() }));
+    node.commit(CHILD, 1);
+    node.lease_step(CHILD, end(lease, ended_at));
+    assert_eq!((node.get("x"), node.get("target")), (None, None));
+}
+
+#[test]
+fn a_key_with_a_target_elsewhere_is_reported_until_a_transaction_has_expired_it() {
+    let mut node = Node::at_level(LEVEL);
+    node.write(PARENT, expiring("n", TTL, Some("a")));
+    node.split();
+    for (key, target) in [("o", Some("b")), ("p", Some("c")), ("q", None)] {
+        node.write(CHILD, expiring(key, TTL, target));
+    }
+    assert_eq!(reported(node.expire_in(CHILD, 2_000)), ["n", "o"]);
+    assert_eq!(reported(node.expire_in(CHILD, 0)), ["p"]);
+    assert_eq!(node.expire_in(CHILD, 0), OpResult::Expire { more: false });
+    assert_eq!(["n", "o", "p", "q"].map(|key| node.get(key).is_some()), [true, true, true, false]);
+    node.assert_consistent();
+
+    node.expire_by_transaction(CHILD, "n");
+    node.write(CHILD, put("o", "no longer expires"));
+    assert_eq!(reported(node.expire_in(CHILD, 500)), ["p"]);
+    node.expire_by_transaction(CHILD, "p");
+    assert_eq!([b"x", b"y"].map(|space| node.pairs(CHILD, space)), [0; 2]);
+    let versions = node.query(CHILD, LocalQueryKind::Versions { key: "p".into(), before: PENDING, limit: 1 });
+    assert!(matches!(&versions, LocalQueryResponse::Versions(changes, _) if changes[0].kind.is_expiry), "{versions:?}");
+    node.assert_consistent();
+}
+
+#[test]
+fn a_lease_ends_only_after_its_keys_with_targets_elsewhere() {
+    let mut node = split_node();
+    let lease = node.grant();
+    assert!(node.attach("a", lease, Some("z")) && node.attach("lock", lease, None));
+    assert_eq!(node.write(PARENT, Op::Revoke { lease }).unwrap().1, OpResult::Done);
+    assert_eq!(reported(node.lease_step(PARENT, end(lease, None))), ["a"]);
+    assert!(node.get("lock").is_some());
+    node.expire_by_transaction(PARENT, "a");
+    assert!(matches!(node.lease_step(PARENT, end(lease, None)), OpResult::LeasesEndedAt { more: false, .. }));
+    assert_eq!((node.get("lock"), node.pairs(PARENT, b"w")), (None, 0));
+
+    let lease = node.grant_shared(1_000);
+    assert!(node.attach("x", lease, Some("b")));
+    assert_eq!(reported(node.lease_step(CHILD, LeaseStep::Close { leases: vec![lease] })), ["x"]);
+    // The gateway has died, and the adopter finds that the lease has ended.
+    node.write(CHILD, Op::ExpireLeases { leases: vec![lease] });
+    for ms in [0, 500] {
+        assert_eq!(reported(node.expire_in(CHILD, ms)), ["x"]);
+        assert_eq!(node.expire_in(CHILD, 0), OpResult::Expire { more: false });
+    }
+    node.expire_by_transaction(CHILD, "x");
+    assert_eq!(node.expire_in(CHILD, 500), OpResult::Expire { more: false });
+    node.assert_consistent();
+}

@@ -86,8 +86,8 @@ fn compile_native() -> Result<(), Box<dyn Error>> {
             }
         }
     }
-    // Release 0.2.0 rejects these fields, so they are sent only when they are used.
-    for field in [".mareedb.v1.Rights.etcd_read", ".mareedb.v1.Rights.etcd_write"] {
+    // Older releases reject these fields, so they are sent only when they are used.
+    for field in [".mareedb.v1.Rights.etcd_read", ".mareedb.v1.Rights.etcd_write", ".mareedb.v1.Rights.etcd_ranges"] {
         builder = builder.field_attribute(field, r#"#[serde(skip_serializing_if = "Vec::is_empty")]"#);
     }
     builder =

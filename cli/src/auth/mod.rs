@@ -39,7 +39,7 @@ pub struct PermissionArgs {
 
 impl From<PermissionArgs> for v1::Rights {
     fn from(PermissionArgs { roles, powers, read, write, etcd_read, etcd_write }: PermissionArgs) -> v1::Rights {
-        v1::Rights { roles, powers, read, write, etcd_read, etcd_write }
+        v1::Rights { roles, powers, read, write, etcd_read, etcd_write, etcd_ranges: Vec::new() }
     }
 }
 

@@ -15,7 +15,8 @@ fn or_dash(text: &str) -> String {
 }
 
 pub(super) fn permissions(permissions: Option<&v1::Rights>) -> String {
-    let v1::Rights { roles, powers, read, write, etcd_read, etcd_write } = permissions.cloned().unwrap_or_default();
+    let v1::Rights { roles, powers, read, write, etcd_read, etcd_write, etcd_ranges } =
+        permissions.cloned().unwrap_or_default();
     let keys = |verb: &'static str| {
         move |prefix: &String| match prefix.as_str() {
             "" => format!("{verb} all keys"),
@@ -24,7 +25,13 @@ pub(super) fn permissions(permissions: Option<&v1::Rights>) -> String {
     };
     let named =
         roles.iter().map(|role| format!("role {role}")).chain(powers.iter().map(|power| format!("power {power}")));
-    let lists = [("read", read), ("write", write), ("etcd-read", etcd_read), ("etcd-write", etcd_write)];
+    let lists = [
+        ("read", read),
+        ("write", write),
+        ("etcd-read", etcd_read),
+        ("etcd-write", etcd_write),
+        ("etcd-range", etcd_ranges),
+    ];
     let all: Vec<String> = named.chain(lists.iter().flat_map(|(verb, list)| list.iter().map(keys(verb)))).collect();
     if all.is_empty() { "no permissions".into() } else { all.join(", ") }
 }

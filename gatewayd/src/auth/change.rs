@@ -1,7 +1,7 @@
 //! Applies a change to the auth policy, as a pure function.
 
 use super::password::salt_of;
-use super::{Policy, etcd_accounts};
+use super::{Policy, etcd_accounts, etcd_ranges};
 use crate::text::sanitize;
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -45,7 +45,7 @@ fn already_exists(kind: &str, name: &str) -> ApiError {
         .with_remedy(format!("To add permissions to it, use: maree-db-cli {kind} grant"))
 }
 
-fn lists(permissions: &mut v1::Rights) -> [(&'static str, &mut Vec<String>); 6] {
+fn lists(permissions: &mut v1::Rights) -> [(&'static str, &mut Vec<String>); 7] {
     [
         ("role", &mut permissions.roles),
         ("power", &mut permissions.powers),
@@ -53,6 +53,7 @@ fn lists(permissions: &mut v1::Rights) -> [(&'static str, &mut Vec<String>); 6] 
         ("write", &mut permissions.write),
         ("etcd-read", &mut permissions.etcd_read),
         ("etcd-write", &mut permissions.etcd_write),
+        ("etcd-range", &mut permissions.etcd_ranges),
     ]
 }
 
@@ -266,6 +267,16 @@ fn check_permissions(policy: &v1::Policy, permissions: &v1::Rights) -> Result<()
         return Err(ApiError::bad_request(format!(
             "unknown privilege '{}': expected monitor, operator, proofs, backup or admin",
             sanitize(privilege)
+        )));
+    }
+    let is_range = |text: &str| {
+        etcd_ranges::parse(text).is_some_and(|it| it.key.len().max(it.range_end.len()) <= PREFIX_BYTES_MAX)
+    };
+    if let Some(text) = permissions.etcd_ranges.iter().find(|text| !is_range(text)) {
+        return Err(ApiError::bad_request(format!(
+            "invalid etcd range '{}': expected read, write or readwrite, followed by :KEY:RANGE_END, with \
+             percent-encoded bounds of up to {PREFIX_BYTES_MAX} bytes",
+            sanitize(text)
         )));
     }
     let prefixes = [&permissions.read, &permissions.write, &permissions.etcd_read, &permissions.etcd_write];

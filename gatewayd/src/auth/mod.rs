@@ -10,6 +10,7 @@ pub(crate) mod caller;
 mod change;
 mod checked_leases;
 pub(crate) mod etcd_accounts;
+pub(crate) mod etcd_ranges;
 #[cfg(test)]
 mod etcd_tests;
 pub(crate) mod login;

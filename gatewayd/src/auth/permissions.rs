@@ -1,6 +1,8 @@
 //! The permissions that a caller has and those that a request requires.
 
+use super::etcd_ranges::Spans;
 use bytes::Bytes;
+use mareedb_api::etcd::permission::Type;
 use mareedb_api::keys::after_prefix;
 use mareedb_api::v1;
 use mareedb_api::values::Power;
@@ -249,6 +251,21 @@ impl<'a> Requirement<'a> {
         uses_of_steps(steps).chain(one)
     }
 
+    /// Returns the etcd keys whose previous values a write returns. Write access to a range does not include them.
+    fn previous_values(self) -> impl Iterator<Item = KeyUse<'a>> {
+        let steps = match (self, self.etcd_write()) {
+            (Requirement::EtcdSteps(steps), _) => steps,
+            (_, Some(EtcdRequest::Steps { steps, .. })) => &steps[..],
+            _ => &[][..],
+        };
+        let all = steps.iter().filter_map(|step| match step {
+            Step::Put { key, previous: true, .. } => Some(Keys::One(key)),
+            Step::Delete { span, previous: true } => Some(Keys::from(span)),
+            _ => None,
+        });
+        all.map(|keys| KeyUse { space: Space::Etcd, keys, writes: false, operation: None })
+    }
+
     /// Returns all keys that the request reads or writes, including those in comparisons and in both branches.
     pub(crate) fn uses(self) -> impl Iterator<Item = KeyUse<'a>> {
         let (one, ranges, txn) = match self {
@@ -305,6 +322,9 @@ struct KeyAccess {
     /// The readable prefixes. Write access implies read access, because conditions and retries reveal the stored data.
     read: Prefixes,
     write: Prefixes,
+    /// All readable and all writable etcd keys, if the prefixes do not describe them.
+    read_spans: Spans,
+    write_spans: Spans,
 }
 
 impl KeyAccess {
@@ -313,15 +333,28 @@ impl KeyAccess {
         KeyAccess {
             read: Prefixes::new(all.clone().flatten().flatten()),
             write: Prefixes::new(all.flat_map(|[_, write]| write)),
+            ..KeyAccess::default()
         }
     }
 
+    /// Adds permissions in the form of [`super::etcd_ranges`].
+    fn with_ranges(self, ranges: &[String]) -> KeyAccess {
+        let read_spans = Spans::new(ranges, Type::Write, self.read.all());
+        let write_spans = Spans::new(ranges, Type::Read, self.write.all());
+        KeyAccess { read_spans, write_spans, ..self }
+    }
+
     fn allows(&self, keys: Keys<'_>, writes: bool) -> bool {
-        if writes { &self.write } else { &self.read }.covers(keys)
+        let (prefixes, spans) = if writes { (&self.write, &self.write_spans) } else { (&self.read, &self.read_spans) };
+        prefixes.covers(keys) || spans.covers(keys)
+    }
+
+    fn is_read_only(&self) -> bool {
+        self.write.0.is_empty() && self.write_spans.all().is_empty()
     }
 
     fn is_empty(&self) -> bool {
-        self.read.0.is_empty()
+        self.read.0.is_empty() && self.read_spans.all().is_empty() && self.is_read_only()
     }
 
     fn read_only(&self) -> Vec<String> {
@@ -341,6 +374,8 @@ pub(crate) struct Grant {
     has_implied_proofs: bool,
     native: KeyAccess,
     etcd: KeyAccess,
+    /// The permissions behind the spans of `etcd`, for display.
+    etcd_ranges: Vec<String>,
 }
 
 impl Grant {
@@ -361,13 +396,15 @@ impl Grant {
             Power::Admin => is_admin,
             Power::Backup => named(Power::Backup),
         };
+        let etcd_ranges = Vec::from_iter(all.iter().flat_map(|it| &it.etcd_ranges).cloned());
         Grant {
             user: user.into(),
             is_counted: false,
             privileges: Power::ALL.iter().copied().filter(has).collect(),
             has_implied_proofs,
             native,
-            etcd: KeyAccess::new(all.iter().map(|it| [&it.etcd_read, &it.etcd_write])),
+            etcd: KeyAccess::new(all.iter().map(|it| [&it.etcd_read, &it.etcd_write])).with_ranges(&etcd_ranges),
+            etcd_ranges,
         }
     }
 
@@ -425,27 +462,33 @@ impl Grant {
     }
 
     pub(crate) fn can_read_etcd(&self, keys: Keys<'_>) -> bool {
-        self.etcd.read.covers(keys)
+        self.etcd.allows(keys, false)
     }
 
     pub(crate) fn can_write_etcd(&self, keys: Keys<'_>) -> bool {
-        self.etcd.write.covers(keys)
+        self.etcd.allows(keys, true)
     }
 
     /// Returns the limits on the caller's use of etcd leases, or `None` if the caller may write all etcd keys.
     pub(crate) fn etcd_restriction(&self) -> Option<Restriction> {
         (!self.can_write_etcd(Keys::ALL)).then(|| Restriction {
             user: self.user.clone(),
-            prefixes: self.etcd.write.all().into_iter().map(Bytes::from).collect(),
+            prefixes: match self.etcd.write_spans.all() {
+                [] => self.etcd.write.all().into_iter().map(Bytes::from).collect(),
+                spans => spans.iter().map(Restriction::entry_of).collect(),
+            },
         })
     }
 
     /// Checks that a request's restriction allows no more than this grant does. The state machine trusts the
     /// restriction, but the policy may have changed since it was derived (ACCESS-2).
     fn missing_lease_permission(&self, restriction: Option<&Restriction>) -> Option<String> {
-        let is_covered = |Restriction { user, prefixes }: &Restriction| {
-            *user == self.user && prefixes.iter().all(|prefix| self.can_write_etcd(Keys::Prefix(prefix)))
+        let is_writable = |entry: &Bytes| match Restriction::span_of(entry) {
+            Some(span) => self.can_write_etcd(Keys::from(&span)),
+            None => self.can_write_etcd(Keys::Prefix(entry)),
         };
+        let is_covered =
+            |Restriction { user, prefixes }: &Restriction| *user == self.user && prefixes.iter().all(is_writable);
         if self.can_write_etcd(Keys::ALL) || restriction.is_some_and(is_covered) {
             return self.missing_permission(Requirement::EtcdAnyWrite);
         }
@@ -482,7 +525,8 @@ impl Grant {
             (!self.privileges.contains(&privilege))
                 .then(|| format!("perform operations that require the {0} privilege (--power {0})", privilege.as_str()))
         };
-        let denied = requirement.uses().find(|used| !self.access(used.space).allows(used.keys, used.writes));
+        let mut uses = requirement.uses().chain(requirement.previous_values());
+        let denied = uses.find(|used| !self.access(used.space).allows(used.keys, used.writes));
         if let Some(KeyUse { space, keys, writes, .. }) = denied {
             return Some(format!("{} {}", if writes { "write" } else { "read" }, space.describe(keys)));
         }
@@ -496,7 +540,7 @@ impl Grant {
                 return self.etcd.is_empty().then(|| "read or write etcd keys".into());
             }
             Requirement::EtcdAnyWrite => {
-                return self.etcd.write.0.is_empty().then(|| "write etcd keys or use etcd leases".into());
+                return self.etcd.is_read_only().then(|| "write etcd keys or use etcd leases".into());
             }
             Requirement::EtcdProofs if self.has_implied_proofs && !self.can_read_etcd(Keys::ALL) => {
                 return Some(
@@ -530,6 +574,7 @@ impl Grant {
             write: self.native.write.all(),
             etcd_read: self.etcd.read_only(),
             etcd_write: self.etcd.write.all(),
+            etcd_ranges: self.etcd_ranges.clone(),
         }
     }
 }

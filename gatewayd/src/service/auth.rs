@@ -2,7 +2,7 @@
 
 use crate::auth::caller::{TOKEN_PREFIX, token_hash};
 use crate::auth::password::{PASSWORD_BYTES, random};
-use crate::auth::policy::{has_colon_in_name, has_etcd_permissions, is_used, mode_of};
+use crate::auth::policy::{has_etcd_permissions, is_used, mode_of, needs_scale_level};
 use crate::auth::{Caller, Policy, ReadConsistency, Requirement, Secrets, Transport, apply, etcd_accounts};
 use crate::router::Router;
 use crate::service::cluster::{ClusterAdmin, precondition};
@@ -214,8 +214,8 @@ impl AuthService {
             }
             // A BFT node accepts users before it joins a cluster, and no older release has used its data then.
             let is_new = self.router.is_bft() && self.router.view().is_some_and(|view| view.me.cluster.is_none());
-            if (has_colon_in_name(&next) || next.etcd.is_some()) && !is_new {
-                // MEM-6: a node of release 0.3.0 would reject every change to such names, and ignore the etcd accounts.
+            if needs_scale_level(&next) && !is_new {
+                // MEM-6: a node of release 0.3.0 could neither enforce nor change this policy.
                 self.router.await_level(SCALE_LEVEL, deadline).await?;
             }
             // As in etcd, the etcd accounts do not need TLS.

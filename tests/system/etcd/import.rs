@@ -119,7 +119,7 @@ async fn import_warns_of_unseen_keys_and_lost_protection_and_accepts_a_self_sign
     assert!(code == 0 && native.contains("add --space etcd") && native.contains("anonymous clients"), "{native}");
     let (code, moved) = import(&certificate, &["--space", "etcd"]);
     assert!(code == 0 && moved.contains("anonymous clients") && !moved.contains("etcd API is enabled"), "{moved}");
-    assert!(moved.contains("# no equivalent: the role app may read the single key '/single'"), "{moved}");
+    assert!(moved.contains("# use etcdctl: the role app may read the single key '/single'"), "{moved}");
     let commands = Vec::from_iter(moved.lines().filter_map(|line| line.strip_prefix("  maree-db-cli ")));
     let expected = [
         "role add root --power admin,backup --etcd-write ''",

@@ -111,7 +111,7 @@ impl Accounts {
             let options: String = permissions.iter().filter_map(option_for).collect();
             lines.push(format!("maree-db-cli role add {}{options}", quoted(name)));
             let omitted = permissions.iter().filter(|permission| option_for(permission).is_none());
-            lines.extend(omitted.map(|it| format!("# no equivalent: the role {} may {}", quoted(name), describe(it))));
+            lines.extend(omitted.map(|it| format!("# use etcdctl: the role {} may {}", quoted(name), describe(it))));
         }
         for (name, roles) in &self.users {
             let options: String = roles.iter().map(|role| format!(" --role={}", quoted(role))).collect();

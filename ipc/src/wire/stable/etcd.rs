@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::command::Item;
 use super::restore::{RestoreStep, Update};
-use crate::wire::Revision;
+use crate::wire::{Revision, decode, encode};
 
 /// The number of revisions that a restore or a recovery skips, because the lost cluster may have issued them.
 pub const LOST_REVISIONS_MAX: u64 = 1_000_000_000;
@@ -112,8 +112,24 @@ pub fn history_bytes(key: &[u8], value_bytes: u64) -> u64 {
 pub struct Restriction {
     /// The user, who below level 5 must own the lease unless it has no owner.
     pub user: String,
-    /// The writable prefixes, which must cover the keys of the lease.
+    /// The writable prefixes, which must cover the keys of the lease. From level 5, an entry may also be a
+    /// [span](Restriction::entry_of).
     pub prefixes: Vec<Bytes>,
+}
+
+impl Restriction {
+    /// No prefix starts with this byte, because prefixes are UTF-8.
+    const SPAN_MARKER: u8 = 0xff;
+
+    /// Returns the entry of `prefixes` that stands for a span.
+    pub fn entry_of(span: &Span) -> Bytes {
+        encode(&(Self::SPAN_MARKER, span)).into()
+    }
+
+    /// Returns the span that an entry of `prefixes` stands for, or `None` if it is a prefix.
+    pub fn span_of(entry: &[u8]) -> Option<Span> {
+        decode(entry.strip_prefix(&[Self::SPAN_MARKER])?).ok()
+    }
 }
 
 /// The keys in `[start, end)`.

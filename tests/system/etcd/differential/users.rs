@@ -1,12 +1,14 @@
 //! Sends the same random changes to users and roles to both servers, over JSON.
 //!
-//! They have only permissions that Maree-DB can represent, and omit the user and the role `root`, because etcd protects
-//! them only while authentication is enabled. A fixed script covers those.
+//! They omit the user and the role `root`, because etcd protects them only while authentication is enabled. Fixed
+//! scripts cover those, and what the permissions allow.
 
 use super::{start_reference, variable};
 use crate::etcd::protocol::post;
 use crate::etcd::{bytes, serving_etcd};
 use crate::support::{TIMEOUT, test_cluster};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use futures::future::join;
 use http::Method;
 use mareedb_history::Random;
@@ -18,9 +20,19 @@ use std::net::SocketAddr;
 
 const CALLS: usize = 400;
 const NAMES: [&str; 7] = ["a", "a", "a", "b", "b", "c", ""];
-/// In base64: all keys, the prefixes `/a`, `/a/` and `b`, an empty key, and a range that ends before it starts.
-const RANGES: [(&str, &str); 6] =
-    [("AA==", "AA=="), ("L2E=", "L2I="), ("L2Ev", "L2Ew"), ("Yg==", "Yw=="), ("", "Yg=="), ("Yw==", "Yg==")];
+/// In base64: all keys, the prefixes `/a`, `/a/` and `b`, the key `d`, the keys from `e` to `h` and from `x` on, an
+/// empty key, and a range that ends before it starts.
+const RANGES: [(&str, &str); 9] = [
+    ("AA==", "AA=="),
+    ("L2E=", "L2I="),
+    ("L2Ev", "L2Ew"),
+    ("Yg==", "Yw=="),
+    ("ZA==", ""),
+    ("ZQ==", "aA=="),
+    ("eA==", "AA=="),
+    ("", "Yg=="),
+    ("Yw==", "Yg=="),
+];
 
 fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> T {
     choices[usize::try_from(random.below(choices.len() as u64)).unwrap()]
@@ -28,7 +40,8 @@ fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> T {
 
 fn generate(random: &mut Random) -> (&'static str, Value) {
     let (user, role, (key, range_end)) = (pick(random, &NAMES), pick(random, &NAMES), pick(random, &RANGES));
-    let permission = json!({"permType": pick(random, &["READ", "READWRITE"]), "key": key, "range_end": range_end});
+    let permission =
+        json!({"permType": pick(random, &["READ", "WRITE", "READWRITE"]), "key": key, "range_end": range_end});
     match random.below(24) {
         0..2 => ("user/add", json!({"name": user, "options": {"no_password": true}})),
         2 => ("user/delete", json!({"name": user})),
@@ -67,11 +80,38 @@ async fn random_user_and_role_calls_get_the_same_responses_as_from_etcd() {
     assert!(errors.len() >= 8, "the calls should reach most errors: {errors:?}");
 }
 
-/// Runs a script that enables and disables authentication. Returns the status and the error of each call.
-async fn first_steps(addr: SocketAddr) -> Vec<(&'static str, u16, Value)> {
+/// A route, whether to send the token of the last login, and the request.
+type Step = (&'static str, bool, Value);
+
+/// Runs a script on etcd and on a new cluster, and compares the status and the error of each call.
+async fn compare(script: &[Step]) {
+    let run = async |addr: SocketAddr| {
+        let (mut token, mut outcomes) = (String::new(), Vec::new());
+        for (route, is_logged_in, request) in script {
+            let headers = Vec::from_iter(is_logged_in.then_some(("authorization", token.as_str())));
+            let (path, body) = (format!("/v3/{route}"), bytes(&request.to_string()));
+            let response = Client::new(addr).request(Method::POST, &path, &headers, body, TIMEOUT).await.unwrap();
+            let document = response.json();
+            if let Some(issued) = document["token"].as_str() {
+                token = issued.into();
+            }
+            outcomes.push((response.status.as_u16(), document["message"].clone()));
+        }
+        outcomes
+    };
+    let testbed = test_cluster(1, "").protected_by(Protection::Open);
+    let (Some(etcd), testbed) = join(start_reference(), serving_etcd(testbed)).await else { return };
+    let (expected, actual) = join(run(etcd.addr), run(testbed.cluster.nodes[0].etcd())).await;
+    let differing =
+        script.iter().zip(expected.iter().zip(&actual)).filter(|(_, (expected, actual))| expected != actual);
+    let differing = Vec::from_iter(differing.map(|difference| format!("{difference:?}")));
+    assert!(differing.is_empty(), "{}", differing.join("\n"));
+}
+
+#[tokio::test]
+async fn a_new_cluster_enables_and_disables_authentication_as_etcd_does() {
     let (root, key) = (json!({"name": "root", "password": "pw"}), json!({"key": "aw=="}));
-    let (mut token, mut outcomes) = (String::new(), Vec::new());
-    for (route, is_logged_in, request) in [
+    let script = vec![
         ("auth/disable", false, json!({})),
         ("auth/enable", false, json!({})),
         ("auth/user/add", false, root.clone()),
@@ -91,23 +131,44 @@ async fn first_steps(addr: SocketAddr) -> Vec<(&'static str, u16, Value)> {
         ("auth/disable", true, json!({})),
         ("kv/put", false, key),
         ("auth/user/delete", false, json!({"name": "root"})),
-    ] {
-        let headers = Vec::from_iter(is_logged_in.then_some(("authorization", token.as_str())));
-        let (path, body) = (format!("/v3/{route}"), bytes(&request.to_string()));
-        let response = Client::new(addr).request(Method::POST, &path, &headers, body, TIMEOUT).await.unwrap();
-        let document = response.json();
-        if let Some(issued) = document["token"].as_str() {
-            token = issued.into();
-        }
-        outcomes.push((route, response.status.as_u16(), document["message"].clone()));
-    }
-    outcomes
+    ];
+    compare(&script).await;
 }
 
+/// ACCESS-9
 #[tokio::test]
-async fn a_new_cluster_enables_and_disables_authentication_as_etcd_does() {
-    let testbed = test_cluster(1, "").protected_by(Protection::Open);
-    let (Some(etcd), testbed) = join(start_reference(), serving_etcd(testbed)).await else { return };
-    let (expected, actual) = join(first_steps(etcd.addr), first_steps(testbed.cluster.nodes[0].etcd())).await;
-    assert_eq!(actual, expected);
+async fn permissions_on_keys_and_ranges_allow_what_they_do_in_etcd() {
+    let (app, encode) = (json!({"name": "app", "password": "pw"}), |text: &str| STANDARD.encode(text));
+    let mut script = vec![
+        ("lease/grant", false, json!({"ID": 1, "TTL": 3_600})),
+        ("lease/grant", false, json!({"ID": 2, "TTL": 3_600})),
+        ("kv/put", false, json!({"key": encode("b"), "lease": 2})),
+        ("kv/put", false, json!({"key": encode("b0"), "lease": 2})),
+        ("auth/user/add", false, json!({"name": "root", "password": "pw"})),
+        ("auth/user/grant", false, json!({"user": "root", "role": "root"})),
+        ("auth/user/add", false, app.clone()),
+        ("auth/role/add", false, json!({"name": "app"})),
+        ("auth/user/grant", false, json!({"user": "app", "role": "app"})),
+    ];
+    for (kind, key, end) in [("READWRITE", "b", ""), ("READ", "c", "e"), ("READWRITE", "e", "f"), ("WRITE", "g", "\0")]
+    {
+        let permission = json!({"permType": kind, "key": encode(key), "range_end": encode(end)});
+        script.push(("auth/role/grant", false, json!({"name": "app", "perm": permission})));
+    }
+    script.extend([("auth/enable", false, json!({})), ("auth/authenticate", false, app)]);
+    for key in ["a", "b", "b0", "d", "e0", "f", "z"].map(encode) {
+        for prev_kv in [false, true] {
+            script.push(("kv/put", true, json!({"key": key, "lease": 1, "prev_kv": prev_kv})));
+        }
+        script.push(("kv/range", true, json!({"key": key})));
+    }
+    script.extend([1, 2].map(|id| ("lease/revoke", true, json!({"ID": id}))));
+    for (key, end) in [("b", "c"), ("c", "f"), ("c", "f0"), ("e", "f"), ("g", "h"), ("h", "\0")] {
+        let (key, end) = (encode(key), encode(end));
+        script.push(("kv/range", true, json!({"key": key, "range_end": end})));
+        for prev_kv in [false, true] {
+            script.push(("kv/deleterange", true, json!({"key": key, "range_end": end, "prev_kv": prev_kv})));
+        }
+    }
+    compare(&script).await;
 }

@@ -63,10 +63,10 @@ fn a_role_limits_its_user(anonymous: &Etcdctl, root: &Etcdctl) {
     }
 
     // ACCESS-9
-    for permission in ["readwrite /other", "readwrite /other /x", "--from-key read /other", "--prefix write /other"] {
-        root.fails(&format!("role grant-permission pg {permission}"), "nothing was granted");
-    }
+    root.ok("role grant-permission pg write /other");
+    pg.ok("put /other v");
     pg.fails("get /other", DENIED);
+    root.ok("role revoke-permission pg /other");
     root.ok("role grant-permission pg --prefix read /pg/");
     pg.fails("put /pg/k v", DENIED);
 

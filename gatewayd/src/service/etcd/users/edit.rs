@@ -2,7 +2,7 @@
 
 use super::permission;
 use crate::auth::policy::mode_of;
-use crate::auth::{Secrets, apply};
+use crate::auth::{Secrets, apply, etcd_ranges};
 use crate::service::etcd::EtcdError;
 use bytes::Bytes;
 use mareedb_api::values::{AuthMode, Power};
@@ -154,12 +154,6 @@ fn delete_role(policy: &v1::Policy, name: &str) -> Edited {
     Ok((policy, format!("{removed}; revoke it from {}", crate::text::count(holders, "user"))))
 }
 
-/// Returns those of `rights` that are on exactly this prefix of the etcd keys.
-fn on_prefix(rights: &v1::Rights, prefix: &str) -> v1::Rights {
-    let select = |all: &[String]| all.iter().filter(|it| *it == prefix).cloned().collect();
-    v1::Rights { etcd_read: select(&rights.etcd_read), etcd_write: select(&rights.etcd_write), ..Default::default() }
-}
-
 fn change_role(policy: &v1::Policy, name: &str, grant: Option<v1::Rights>, revoke: v1::Rights) -> Edited {
     let change_role = Some(v1::RoleChange { name: name.into(), grant, revoke: Some(revoke) });
     apply_change(policy, v1::AuthChange { change_role, ..Default::default() })
@@ -167,17 +161,17 @@ fn change_role(policy: &v1::Policy, name: &str, grant: Option<v1::Rights>, revok
 
 /// Grants a permission. As in etcd, it replaces one on the same range, so granting READ removes write access.
 fn grant_permission(policy: &v1::Policy, role: &str, permission: &pb::Permission) -> Edited {
-    permission::check_range(permission)?;
+    if !etcd_ranges::is_valid(permission) {
+        return Err(EtcdError::InvalidAuthManagement);
+    }
     let rights = role_rights(policy, role)?;
     if is_root(role, &rights) {
         return unchanged(policy);
     }
-    let (prefix, is_writable) = permission::translate(permission)?;
-    let (mut grant, mut revoke) = (v1::Rights::default(), on_prefix(&rights, &prefix));
-    if is_writable {
-        (grant.etcd_write, revoke.etcd_write) = (vec![prefix], Vec::new());
-    } else {
-        (grant.etcd_read, revoke.etcd_read) = (vec![prefix], Vec::new());
+    let (grant, revoke) =
+        (permission::translate(permission)?, permission::on_range(&rights, &permission.key, &permission.range_end));
+    if grant == revoke {
+        return unchanged(policy);
     }
     change_role(policy, role, Some(grant), revoke)
 }
@@ -187,8 +181,8 @@ fn revoke_permission(policy: &v1::Policy, role: &str, key: &[u8], range_end: &[u
     if is_root(role, &rights) {
         return Err(EtcdError::InvalidAuthManagement);
     }
-    let granted = permission::prefix_of(key, range_end).map(|prefix| on_prefix(&rights, &prefix));
-    let granted = granted.filter(|granted| *granted != v1::Rights::default());
+    let granted =
+        Some(permission::on_range(&rights, key, range_end)).filter(|granted| *granted != v1::Rights::default());
     change_role(policy, role, None, granted.ok_or(EtcdError::PermissionNotGranted)?)
 }
 

@@ -1,5 +1,6 @@
-//! Converts between etcd's permissions on key ranges and the prefixes of the policy.
+//! Converts between etcd's permissions on key ranges and those of the policy.
 
+use crate::auth::etcd_ranges;
 use crate::service::etcd::EtcdError;
 use bytes::Bytes;
 use mareedb_api::keys::after_prefix;
@@ -13,7 +14,7 @@ use tonic::Code;
 const ZERO: &[u8] = b"\0";
 
 /// Returns the prefix that selects exactly the keys of a range, if there is one (ACCESS-9).
-pub(super) fn prefix_of(key: &[u8], range_end: &[u8]) -> Option<String> {
+fn prefix_of(key: &[u8], range_end: &[u8]) -> Option<String> {
     if key == ZERO && range_end == ZERO {
         return Some(String::new());
     }
@@ -22,30 +23,31 @@ pub(super) fn prefix_of(key: &[u8], range_end: &[u8]) -> Option<String> {
     String::from_utf8(key.to_vec()).ok().filter(|_| is_prefix)
 }
 
-/// Rejects a range that etcd rejects too.
-pub(super) fn check_range(pb::Permission { key, range_end, .. }: &pb::Permission) -> Result<(), EtcdError> {
-    let is_valid = !key.is_empty() && (range_end.is_empty() || range_end == ZERO || key < range_end);
-    if is_valid { Ok(()) } else { Err(EtcdError::InvalidAuthManagement) }
+/// Returns the permissions that allow exactly what etcd's does (ACCESS-9). Write access to a prefix includes reading.
+pub(super) fn translate(permission: &pb::Permission) -> Result<v1::Rights, EtcdError> {
+    let mut rights = v1::Rights::default();
+    match (prefix_of(&permission.key, &permission.range_end), Type::try_from(permission.perm_type)) {
+        (Some(prefix), Ok(Type::Read)) => rights.etcd_read.push(prefix),
+        (Some(prefix), Ok(Type::Readwrite)) => rights.etcd_write.push(prefix),
+        _ => rights.etcd_ranges.push(etcd_ranges::format(permission).ok_or_else(|| {
+            let message = "nothing was granted: the type of a permission must be READ, WRITE or READWRITE";
+            EtcdError::Other(Code::InvalidArgument, message.into())
+        })?),
+    }
+    Ok(rights)
 }
 
-/// Returns the prefix of a permission, and whether it may be written.
-///
-/// ACCESS-9: a permission that the policy cannot represent exactly is rejected, and never widened.
-pub(super) fn translate(permission: &pb::Permission) -> Result<(String, bool), EtcdError> {
-    let unsupported = |reason: &str| EtcdError::Other(Code::InvalidArgument, format!("nothing was granted: {reason}"));
-    let prefix = prefix_of(&permission.key, &permission.range_end).ok_or_else(|| {
-        unsupported(
-            "Maree-DB grants permissions on UTF-8 prefixes, not on single keys or other ranges; use --prefix if the \
-             role may access all keys that start with this one",
-        )
-    })?;
-    match Type::try_from(permission.perm_type) {
-        Ok(Type::Read) => Ok((prefix, false)),
-        Ok(Type::Readwrite) => Ok((prefix, true)),
-        Ok(Type::Write) => {
-            Err(unsupported("write access includes read access in Maree-DB; use readwrite if the role may also read"))
-        }
-        Err(_) => Err(unsupported("the type of a permission must be READ or READWRITE")),
+/// Returns those of `rights` that are on exactly this range of the etcd keys.
+pub(super) fn on_range(rights: &v1::Rights, key: &[u8], range_end: &[u8]) -> v1::Rights {
+    let prefix = prefix_of(key, range_end);
+    let select = |all: &[String]| all.iter().filter(|it| Some(*it) == prefix.as_ref()).cloned().collect();
+    let is_match =
+        |text: &&String| etcd_ranges::parse(text).is_some_and(|it| it.key == key && it.range_end == range_end);
+    v1::Rights {
+        etcd_read: select(&rights.etcd_read),
+        etcd_write: select(&rights.etcd_write),
+        etcd_ranges: rights.etcd_ranges.iter().filter(is_match).cloned().collect(),
+        ..Default::default()
     }
 }
 
@@ -60,5 +62,8 @@ pub(super) fn list(rights: &v1::Rights) -> Vec<pb::Permission> {
         };
         pb::Permission { perm_type: kind.into(), key, range_end }
     };
-    types.into_iter().map(permission).collect()
+    let ranges = rights.etcd_ranges.iter().filter_map(|text| etcd_ranges::parse(text));
+    let mut all = Vec::from_iter(types.into_iter().map(permission).chain(ranges));
+    all.sort_by(|one, other| one.key.cmp(&other.key));
+    all
 }

@@ -42,7 +42,7 @@ fn includes(permission: &pb::Permission, key: &Bytes) -> bool {
 }
 
 #[test]
-fn access_9_a_permission_is_granted_exactly_or_not_at_all() {
+fn access_9_a_permission_is_granted_exactly() {
     let before = policy(vec![("anna", with_roles(&["app"]))], vec![("app", v1::Rights::default())]);
     let (bounds, keys, mut granted) = (strings(2), strings(3), 0);
     for (key, range_end) in bounds.iter().flat_map(|key| bounds.iter().map(move |end| (key, end))) {
@@ -53,12 +53,10 @@ fn access_9_a_permission_is_granted_exactly_or_not_at_all() {
             let grant = after.user("anna").unwrap().1;
             let may_read = [Type::Read, Type::Readwrite].map(i32::from).contains(&perm_type);
             let may_write = [Type::Write, Type::Readwrite].map(i32::from).contains(&perm_type);
-            let writable = grant.permissions().etcd_write;
             for key in keys.iter().filter(|key| !key.is_empty()) {
                 let is_included = includes(&permission, key);
-                let can_write = writable.iter().any(|prefix| key.starts_with(prefix.as_bytes()));
                 assert_eq!(
-                    (grant.can_read_etcd(Keys::One(key)), can_write),
+                    (grant.can_read_etcd(Keys::One(key)), grant.can_write_etcd(Keys::One(key))),
                     (is_included && may_read, is_included && may_write),
                     "ACCESS-9: {permission:?} and {key:?}"
                 );
@@ -67,8 +65,8 @@ fn access_9_a_permission_is_granted_exactly_or_not_at_all() {
             granted += 1;
         }
     }
-    // These are the UTF-8 prefixes whose end is also a bound, and all keys, each with two types.
-    assert_eq!(granted, (2 + 4 * 2 + 1) * 2);
+    // Each of 30 keys is granted alone, without an end, and up to each later key, with three types.
+    assert_eq!(granted, (30 + 30 + 30 * 29 / 2) * 3);
 }
 
 #[test]

@@ -28,14 +28,22 @@ pub(super) fn usable(batch: &Batch, id: u64, restriction: Option<&Restriction>) 
     Ok(lease)
 }
 
-/// Returns whether a lease has a key that starts with none of the prefixes. Reads one key per prefix.
+/// Returns whether a lease has a key that no entry of a [`Restriction`] covers. Reads one key per entry.
 fn has_key_outside(batch: &Batch, id: u64, prefixes: &[Bytes]) -> Result<bool, StoreError> {
     let all = keys::leased(id, b"");
+    let spans = Vec::from_iter(prefixes.iter().filter_map(|entry| Restriction::span_of(entry)));
     let mut from = all.clone();
     while let Some((pair, _)) = batch.range(from, after_prefix(&all), 1)?.pop() {
-        let Some(prefix) = prefixes.iter().find(|prefix| pair[all.len()..].starts_with(prefix)) else {
-            return Ok(true);
-        };
+        let key = &pair[all.len()..];
+        if let Some(span) = spans.iter().find(|span| span.contains(key)) {
+            if span.end.is_empty() {
+                break;
+            }
+            from = keys::leased(id, &span.end);
+            continue;
+        }
+        let is_match = |entry: &&Bytes| key.starts_with(entry) && Restriction::span_of(entry).is_none();
+        let Some(prefix) = prefixes.iter().find(is_match) else { return Ok(true) };
         let Bound::Excluded(next) = after_prefix(&keys::leased(id, prefix)) else { break };
         from = next;
     }

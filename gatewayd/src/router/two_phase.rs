@@ -201,7 +201,7 @@ impl Driver<'_> {
 
     fn check_disk_space(&self, partitions: &[Partition]) -> Result<(), ApiError> {
         // As within a partition, keys expire however full the disks are.
-        let mut checked = partitions.iter().filter(|_| !self.transaction.is_expiry);
+        let mut checked = partitions.iter().filter(|_| !self.transaction.ignores_quota);
         checked.try_for_each(|partition| self.router.check_disk_space(&partition.range.start, &self.transaction.txn))
     }
 

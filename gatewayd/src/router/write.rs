@@ -152,7 +152,7 @@ impl Router {
 
     async fn write_across(&self, write: &Write<'_>, deadline: Instant) -> Result<TxnResult, ApiError> {
         let (txn, by, idempotency) = (Txn::clone(write.txn), write.by.to_owned(), write.idempotency.clone());
-        let transaction = Transaction { txn, by, idempotency, is_expiry: false };
+        let transaction = Transaction { txn, by, idempotency, ..Transaction::default() };
         let allow_retry = || self.allow_retry(write, deadline);
         let result = self.transact_across(write.operation, &transaction, allow_retry, deadline).await?;
         self.on_written(write, self.partition_of(&home_key(write.txn)).group, &result);

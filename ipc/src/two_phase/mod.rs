@@ -31,6 +31,8 @@ pub struct Transaction {
     pub idempotency: Option<IdempotencyKey>,
     /// Whether watches report the writes as caused by expiry.
     pub is_expiry: bool,
+    /// Whether the quota and the free disk space are ignored, as they are for the `on_expiry` put of a key.
+    pub ignores_quota: bool,
 }
 
 /// How an attempt acquires its holds.

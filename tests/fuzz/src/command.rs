@@ -399,10 +399,19 @@ fn two_phase_steps() -> Vec<Step> {
     let id = |number: u64| TxnId(RandomId(number.into()));
     let hold = |number, part| {
         let idempotency = Some(IdempotencyKey { key: format!("k{number}"), fingerprint: 5 });
-        let (by, [replaces, exclusive, waits, is_expiry]) = (String::new(), [false, false, true, false]);
-        let (origin, id) = (origin(number), id(number));
-        let hold = Hold { origin, id, part, by, idempotency, result: None, replaces, exclusive, waits, is_expiry };
-        Command::Hold(Box::new(hold))
+        Command::Hold(Box::new(Hold {
+            origin: origin(number),
+            id: id(number),
+            part,
+            by: String::new(),
+            idempotency,
+            result: None,
+            replaces: false,
+            exclusive: false,
+            waits: true,
+            is_expiry: false,
+            ignores_quota: false,
+        }))
     };
     let commit = Commit {
         origin: origin(1),

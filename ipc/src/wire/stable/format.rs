@@ -408,6 +408,7 @@ fn transactions_across_partitions() {
         exclusive: false,
         waits: true,
         is_expiry: false,
+        ignores_quota: true,
     };
     let (participants, writers) = (vec![GroupId(2), GroupId(1)], vec![GroupId(1)]);
     let commit = Commit { origin, id, succeeded: true, participants, writers, deadline: Revision(8), result };
@@ -415,7 +416,7 @@ fn transactions_across_partitions() {
     let round = Round { commits: vec![commit.clone()], delivered: vec![(GroupId(2), Revision(3))] };
     assert_eq!(as_commit(&encode_command(&Command::Commit(Box::new(commit.clone())))), Some(commit.clone()));
     assert_encodings(vec![
-        (Command::Hold(Box::new(hold)), "0e 030504 09 00 0102016b 00 0175 01016907 0101060100 01 00 01 00"),
+        (Command::Hold(Box::new(hold)), "0e 030504 09 00 0102016b 00 0175 01016907 0101060100 01 00 01 00 01"),
         (Command::Release { id }, "0f 09"),
         (Command::Commit(Box::new(commit)), "10 030504 09 01 020201 0101 08 0101060100"),
         (Command::Round(Box::new(round)), "11 01 030504 09 01 020201 0101 08 0101060100 01 0203"),

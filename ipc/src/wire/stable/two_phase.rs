@@ -54,6 +54,8 @@ pub struct Hold {
     pub waits: bool,
     /// Whether watches report the part's writes as caused by expiry.
     pub is_expiry: bool,
+    /// Whether the part may exceed the quota, as the `on_expiry` put of a key may.
+    pub ignores_quota: bool,
 }
 
 /// The outcome of a successful [`Hold`].

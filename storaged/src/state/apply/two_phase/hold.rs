@@ -96,10 +96,10 @@ fn acquire(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Result<Out
     }
     let succeeded = txn::comparisons_hold(batch, &hold.part)?;
     let (success, success_effects) = match succeeded {
-        true => rehearse(batch, hold.id, &hold.part.success, context)?,
+        true => rehearse(batch, hold, &hold.part.success, context)?,
         false => (Branch::Impossible, Effects::default()),
     };
-    let (mut failure, failure_effects) = rehearse(batch, hold.id, &hold.part.failure, context)?;
+    let (mut failure, failure_effects) = rehearse(batch, hold, &hold.part.failure, context)?;
     if let (Branch::Done(success), Branch::Done(results)) = (&success, &failure)
         && !txn::fit_one_outcome(success.iter().chain(results))
     {
@@ -122,8 +122,8 @@ fn acquire(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Result<Out
 }
 
 /// Runs a branch at the revision [`PENDING`], and rolls it back.
-fn rehearse(batch: &mut Batch, id: TxnId, ops: &[Op], context: &ApplyContext) -> Result<(Branch, Effects), StoreError> {
-    if !txn::within_quota(batch, ops, context.rules.quota_bytes, Some(id))? {
+fn rehearse(batch: &mut Batch, hold: &Hold, ops: &[Op], context: &ApplyContext) -> Result<(Branch, Effects), StoreError> {
+    if !hold.ignores_quota && !txn::within_quota(batch, ops, context.rules.quota_bytes, Some(hold.id))? {
         return Ok((Branch::QuotaExceeded, Effects::default()));
     }
     batch.set_savepoint();

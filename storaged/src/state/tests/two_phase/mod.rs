@@ -54,6 +54,7 @@ fn part(number: u128, part: impl Into<Txn>) -> Hold {
         exclusive: false,
         waits: false,
         is_expiry: false,
+        ignores_quota: false,
     }
 }
 

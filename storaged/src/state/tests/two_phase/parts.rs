@@ -199,6 +199,8 @@ fn a_hold_reserves_its_quota() {
     assert_eq!(node.hold(CHILD, part(2, put("y", "1234567"))).success, Branch::QuotaExceeded);
     assert_eq!(node.try_write(CHILD, put("z", "1234567")), Outcome::QuotaExceeded);
     node.apply(CHILD, None, &lead(1));
+    let on_expiry = Hold { ignores_quota: true, ..part(3, put("z", "1234567")) };
+    assert_eq!(node.hold(CHILD, on_expiry).success, Branch::Done(vec![OpResult::Put]));
     node.commit(CHILD, 1);
     assert_eq!(node.get("x"), Some("1234567".into()));
 }

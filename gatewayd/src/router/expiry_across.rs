@@ -58,7 +58,8 @@ impl Router {
     /// Returns whether the transaction's comparisons have held.
     async fn run_expiry(&self, txn: Txn, ending: &Ending, deadline: Instant) -> Result<bool, ApiError> {
         let by = if let Ending::RevokedBy(user) = ending { user.clone() } else { String::new() };
-        let transaction = Transaction { txn, by, idempotency: None, is_expiry: *ending == Ending::Expired, ignores_quota: true };
+        let transaction =
+            Transaction { txn, by, idempotency: None, is_expiry: *ending == Ending::Expired, ignores_quota: true };
         let allow_retry = || std::future::ready(Ok(()));
         Ok(Box::pin(self.transact_across("expire", &transaction, allow_retry, deadline)).await?.succeeded)
     }

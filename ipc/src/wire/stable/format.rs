@@ -286,16 +286,6 @@ fn shared_leases() {
 }
 
 #[test]
-fn split_checks() {
-    use super::local_query::{LocalQueryKind, LocalQueryResponse};
-    assert_encodings(vec![(LocalQueryKind::ExpiryAcross { at: letter("a"), cursor: letter("b") }, "11 0161 0162")]);
-    assert_encodings(vec![
-        (LocalQueryResponse::ExpiryAcross(Some((letter("a"), letter("b"))), None), "0f 01 0161 0162 00"),
-        (LocalQueryResponse::ExpiryAcross(None, Some(letter("k"))), "0f 00 01016b"),
-    ]);
-}
-
-#[test]
 fn etcd_requests_and_results() {
     use super::etcd::*;
     let span = Span { start: letter("a"), end: letter("b") };

@@ -109,13 +109,6 @@ pub enum LocalQueryKind {
         /// The lowest lease id to return.
         from: u64,
     },
-    /// Searches some of the expiring keys for one whose `on_expiry` put would prevent a split. Since level 5.
-    ExpiryAcross {
-        /// The boundary of the split.
-        at: Bytes,
-        /// The cursor from the previous response, or empty to start at the beginning.
-        cursor: Bytes,
-    },
 }
 
 /// A position in the sequence of changes, which is ordered by revision and then by key.
@@ -377,9 +370,6 @@ pub enum LocalQueryResponse {
     Lease(Option<(LeaseStatus, u64)>),
     /// The response to [`LocalQueryKind::SharedLease`] and [`LocalQueryKind::EndingLeases`].
     SharedLeases(Vec<SharedLease>),
-    /// The response to [`LocalQueryKind::ExpiryAcross`]: the key and the target of its put, and the next cursor if the
-    /// search must continue.
-    ExpiryAcross(Option<(Bytes, Bytes)>, Option<Bytes>),
 }
 
 /// An error from a [`LocalQuery`].

@@ -86,7 +86,7 @@ fn is_restore_divisible(state: &StateRecord) -> bool {
 }
 
 /// Returns the key that an entry of the lease index or the expiry index refers to.
-pub(crate) fn expiring_key(pair: &[u8]) -> Option<&[u8]> {
+fn expiring_key(pair: &[u8]) -> Option<&[u8]> {
     match keys::parse_due(pair) {
         Some((_, Due::Key(key))) => Some(key),
         _ => keys::parse_leased(pair),

@@ -3,9 +3,8 @@
 
 use super::Store;
 use super::lease_queries::{ITEM_OVERHEAD_BYTES, ending_leases, lease, lease_items, lease_keys, leases, shared_lease};
-use super::split::expiry_across;
 use crate::state::error::StoreError;
-use crate::state::keys::{KEY_BYTES_MAX, bound_bytes_max};
+use crate::state::keys::bound_bytes_max;
 use crate::state::read::changes;
 use crate::state::read::query::View;
 use crate::state::replica::{Replica, check_length};
@@ -153,14 +152,6 @@ impl Store {
             LocalQueryKind::EndingLeases { from } => {
                 Ok(LocalQueryResponse::SharedLeases(ending_leases(&view, *from, bytes_max)?))
             }
-            LocalQueryKind::ExpiryAcross { .. } if !replica.with_state(|state| state.partition.has_on_expiry) => {
-                Ok(LocalQueryResponse::ExpiryAcross(None, None))
-            }
-            // The cursor is an index entry, which has a prefix of ten bytes before its key.
-            LocalQueryKind::ExpiryAcross { at, cursor } => match check_length(cursor.len(), KEY_BYTES_MAX + 10) {
-                Ok(()) => Ok(expiry_across(&view, at, cursor)?),
-                Err(rejection) => Err(rejection.into()),
-            },
             LocalQueryKind::BeginBackup => {
                 Ok(LocalQueryResponse::BeginBackup(self.begin_backup(local_query.group, local_query.min_index)?))
             }

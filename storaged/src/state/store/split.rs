@@ -6,12 +6,10 @@
 //! SM-9).
 
 use super::{Store, tree_dir};
-use crate::state::apply::split::expiring_key;
 use crate::state::apply::write;
 use crate::state::chain::Leaves;
 use crate::state::error::StoreError;
 use crate::state::keys;
-use crate::state::read::query::{self, View};
 use crate::state::records::digest::{is_in_digest, pair_hash};
 use crate::state::records::{Partitioning, StateRecord, VersionRef};
 use crate::state::replica::Replica;
@@ -20,7 +18,6 @@ use bytes::Bytes;
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::stable::command::Rules;
-use mareedb_ipc::wire::stable::local_query::LocalQueryResponse;
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
 use mareedb_ipc::wire::stable::tamperlock::IntegrityStatus;
 use mareedb_ipc::world::now;
@@ -86,7 +83,7 @@ fn shortest_separator(before: &[u8], key: &[u8]) -> Bytes {
 }
 
 /// Returns whether `key` is queued for a lock and `before` is under the same lock name. A partition boundary between
-/// them would break the lock (LEASE-5).
+/// them would make each contender enqueue in a transaction across partitions.
 fn share_lock(before: &[u8], key: &[u8], version: &VersionRef<'_>) -> bool {
     write::is_in_lock_queue(key, version.expiry.as_deref())
         && key.iter().rposition(|byte| *byte == b'/').is_some_and(|slash| before.starts_with(&key[..=slash]))
@@ -243,25 +240,4 @@ impl Store {
         }
         Ok(boundary)
     }
-}
-
-/// Searches the next expiring keys for one whose `on_expiry` put targets the other side of `at`.
-pub(super) fn expiry_across(view: &View, at: &[u8], cursor: &[u8]) -> Result<LocalQueryResponse, StoreError> {
-    const KEYS_MAX: usize = if cfg!(test) { 1 } else { 4_096 };
-    let spaces = [b"k", b"x"].into_iter().filter(|space| cursor.first() <= space.first());
-    let pairs =
-        spaces.flat_map(|space| view.pin.range(Bound::Included(cursor.max(space).to_vec()), after_prefix(space)));
-    for (count, pair) in pairs.enumerate() {
-        let (pair, _) = pair?;
-        if count == KEYS_MAX {
-            return Ok(LocalQueryResponse::ExpiryAcross(None, Some(Bytes::copy_from_slice(&pair))));
-        }
-        if let Some(key) = expiring_key(&pair).filter(|key| view.check_range(|range| range.contains(key)).is_ok())
-            && let Some(put) = query::get(&view.pin, key, None, true)?.and_then(|item| item.expiry?.on_expiry)
-            && (put.key[..] < *at) != (key < at)
-        {
-            return Ok(LocalQueryResponse::ExpiryAcross(Some((Bytes::copy_from_slice(key), put.key)), None));
-        }
-    }
-    Ok(LocalQueryResponse::ExpiryAcross(None, None))
 }

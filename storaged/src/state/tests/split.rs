@@ -8,7 +8,6 @@ use mareedb_ipc::wire::stable::command::{
 };
 use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest};
-use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::stable::partition::Split;
 use mareedb_ipc::wire::stable::partition::SplitRejection;
@@ -181,29 +180,23 @@ fn child_does_not_inherit_the_state_that_a_rebuild_of_its_parent_replaced() {
 }
 
 #[test]
-fn a_search_finds_the_key_whose_expiry_writes_across_a_boundary() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = open(dir.path());
+fn on_expiry_across_the_boundary_prevents_a_split_only_below_level_5() {
     let expiring = |(sequence, (key, target)): (u64, (&'static str, &'static str))| {
         let on_expiry = Some(Box::new(OnExpiry { key: target.into(), value: None }));
         let put = Op::PutExpiring { key: key.into(), value: "v".into(), lifetime: KeyLifetime::Ttl(60_000), on_expiry };
         let origin = SessionRef { session: RandomId(1), sequence, low_water: sequence };
         Command::Write { origin, epoch: 1, idempotency: None, txn: put.into() }
     };
-    apply(&store, PARENT, 1, [Command::Raise { level: LEVEL }, OPEN]);
-    apply(&store, PARENT, 1, (1..).zip([("a", "c"), ("d", "e"), ("z", "x")]).map(expiring));
-    let search = |at: &'static str| {
-        let mut cursor = Bytes::new();
-        loop {
-            let kind = LocalQueryKind::ExpiryAcross { at: at.into(), cursor };
-            match store.local_query(&LocalQuery { group: PARENT, epoch: 0, min_index: 0, kind }, 1 << 20).unwrap() {
-                LocalQueryResponse::ExpiryAcross(_, Some(next)) => cursor = next,
-                LocalQueryResponse::ExpiryAcross(found, None) => return found,
-                other => panic!("{other:?}"),
-            }
-        }
-    };
-    assert_eq!(["b", "m", "y"].map(search), [Some(("a".into(), "c".into())), None, Some(("z".into(), "x".into()))]);
+    let rejected = Some(SplitRejection::OnExpiry);
+    for (level, at, rejection) in [(4, "b", rejected), (4, "m", None), (4, "y", rejected), (5, "b", None)] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(dir.path());
+        apply(&store, PARENT, 1, [Command::Raise { level }, OPEN]);
+        apply(&store, PARENT, 1, (1..).zip([("a", "c"), ("d", "e"), ("z", "x")]).map(expiring));
+        let split = Split { at: at.into(), child: CHILD, members: "m".into() };
+        apply(&store, PARENT, 1, [Command::BeginSplit(Box::new(split))]);
+        assert_eq!(store.partitions()[0].last_split, Some((CHILD, rejection)));
+    }
 }
 
 #[test]

@@ -122,7 +122,12 @@ fn acquire(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Result<Out
 }
 
 /// Runs a branch at the revision [`PENDING`], and rolls it back.
-fn rehearse(batch: &mut Batch, hold: &Hold, ops: &[Op], context: &ApplyContext) -> Result<(Branch, Effects), StoreError> {
+fn rehearse(
+    batch: &mut Batch,
+    hold: &Hold,
+    ops: &[Op],
+    context: &ApplyContext,
+) -> Result<(Branch, Effects), StoreError> {
     if !hold.ignores_quota && !txn::within_quota(batch, ops, context.rules.quota_bytes, Some(hold.id))? {
         return Ok((Branch::QuotaExceeded, Effects::default()));
     }

@@ -89,9 +89,9 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
     peers.workers.get_or_init(|| workers.clone());
     // The background tasks that are spawned from here on run on the first worker.
     let on_first_worker = workers.first().enter();
-    let router = Router::new(calls.clone(), peers.clone(), Sessions::new(), config);
-    security::start(router.clone())?;
     let status_page = inheritance.status_page();
+    let router = Router::new(calls.clone(), peers.clone(), Sessions::resume(status_page.clone()), config);
+    security::start(router.clone())?;
     router.pauses.count_from(status_page.reader().get(Gauge::AwakeUs));
     #[cfg(feature = "faults")]
     router.pauses.ignore_by_file_in(&router.config.server.data_dir);

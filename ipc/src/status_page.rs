@@ -103,7 +103,10 @@ pub enum Cell {
     EtcdUsage,
     /// The size of each shard's log files in bytes, as a `Vec<u64>`. Written by storaged.
     LogSizes,
+    /// The open [`crate::once::Sessions`], which gatewayd writes for its successor.
+    Sessions,
 }
+
 impl Cell {
     fn index(self) -> usize {
         match self {
@@ -119,6 +122,7 @@ impl Cell {
             Cell::Findings => 12,
             Cell::EtcdUsage => 13,
             Cell::LogSizes => 14,
+            Cell::Sessions => 15,
         }
     }
 }

@@ -245,6 +245,10 @@ impl Router {
                     return Ok(result);
                 }
                 Ok((group, session, outcome)) => {
+                    // A copy of this machine has continued the session with higher numbers (ADR 75).
+                    if outcome == Outcome::BelowLowWater {
+                        self.sessions.on_unknown(group, session);
+                    }
                     let attempt = Attempt::of_outcome(&outcome, needs_level).ok_or_else(|| outcome_error(outcome))?;
                     let reason = match attempt {
                         Attempt::SessionUnknown => {

@@ -2,9 +2,14 @@
 //!
 //! The gateway has one session per group. A session that its group no longer knows is replaced and never reopened. The
 //! group has discarded its outcomes too, so a retried command would take effect twice.
+//!
+//! A restarted gateway continues the open sessions of its predecessor, so that its first writes need not wait for a
+//! further commit (ADR 75).
 
+use crate::status_page::{Cell, StatusPageWriter};
 use crate::wire::stable::command::SessionRef;
 use crate::wire::{GroupId, NodeId, RandomId};
+use mareedb_planted::planted;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,6 +19,18 @@ use std::sync::{Arc, OnceLock};
 /// one long-running request must not pin every later outcome. At the limit, a new session replaces the old one, which
 /// then expires.
 const OPEN_NUMBERS_MAX: u64 = 16 << 10;
+/// A process replaces a session after this many sequence numbers, so its successor knows which ones are unused.
+const RUN_NUMBERS: u64 = 1 << 40;
+/// A successor skips fewer than this many further numbers, at random. Two copies of a machine that are restored from one
+/// memory snapshot thus continue with different numbers.
+const SKIPPED_NUMBERS_MAX: u64 = 1 << 52;
+/// A session whose numbers start above this is not continued, so that they cannot overflow.
+const BASE_MAX: u64 = 1 << 62;
+/// Maximum number of sessions on the status page. They always fit into its cell.
+const PUBLISHED_MAX: usize = 100;
+
+/// A group, its open session, and the number after which a process has started to use that session.
+type Published = (GroupId, RandomId, u64);
 
 /// The sessions of this gateway process, one per group.
 pub struct Sessions {
@@ -22,11 +39,15 @@ pub struct Sessions {
     last_pause: AtomicU64,
     /// In BFT mode, this node's id, which prefixes the session ids (BFT-10).
     owner: OnceLock<NodeId>,
+    /// The page on which the next process finds the open sessions.
+    status_page: Option<StatusPageWriter>,
 }
 
 struct Session {
     id: RandomId,
     is_open: bool,
+    /// All numbers of this process are above this one.
+    base: u64,
     last: u64,
     open_numbers: BTreeSet<u64>,
 }
@@ -37,9 +58,24 @@ impl Session {
         Session {
             id: owner.map_or(id, |node| id.owned_by(*node)),
             is_open: false,
+            base: 0,
             last: 0,
             open_numbers: BTreeSet::new(),
         }
+    }
+
+    /// ONCE-4: continues an open session above all numbers that the previous process may have used.
+    fn resume(id: RandomId, previous_base: u64) -> Session {
+        let skipped = u64::try_from(RandomId::generate().0 % u128::from(SKIPPED_NUMBERS_MAX)).unwrap_or(0);
+        let base = previous_base + RUN_NUMBERS + skipped;
+        planted!(SessionNumbersReused => let base = previous_base);
+        Session { id, is_open: true, base, last: base, open_numbers: BTreeSet::new() }
+    }
+
+    /// Whether the session must be replaced before it numbers another request.
+    fn is_exhausted(&self) -> bool {
+        self.last - self.base >= RUN_NUMBERS
+            || self.open_numbers.first().is_some_and(|oldest| self.last - oldest >= OPEN_NUMBERS_MAX)
     }
 
     /// Takes the next sequence number. All requests below the lowest open number are complete.
@@ -54,7 +90,30 @@ impl Session {
 impl Sessions {
     /// Creates an instance with no open sessions.
     pub fn new() -> Arc<Sessions> {
-        Arc::new(Sessions { groups: Mutex::default(), last_pause: AtomicU64::new(0), owner: OnceLock::new() })
+        Arc::new(Sessions::with(BTreeMap::new(), None))
+    }
+
+    /// Continues the sessions that the previous process has left on the status page, and leaves its own there.
+    pub fn resume(status_page: StatusPageWriter) -> Arc<Sessions> {
+        let published: Vec<Published> = status_page.reader().read(Cell::Sessions).unwrap_or_default();
+        let usable = published.into_iter().filter(|(_, _, base)| *base <= BASE_MAX);
+        let groups = usable.map(|(group, id, base)| (group, Session::resume(id, base))).collect();
+        let sessions = Sessions::with(groups, Some(status_page));
+        // ONCE-4: the new numbers are published before any of them is used.
+        sessions.publish(&sessions.groups.lock());
+        Arc::new(sessions)
+    }
+
+    fn with(groups: BTreeMap<GroupId, Session>, status_page: Option<StatusPageWriter>) -> Sessions {
+        Sessions { groups: Mutex::new(groups), last_pause: AtomicU64::new(0), owner: OnceLock::new(), status_page }
+    }
+
+    fn publish(&self, groups: &BTreeMap<GroupId, Session>) {
+        if let Some(status_page) = &self.status_page {
+            let open = groups.iter().filter(|(_, session)| session.is_open).take(PUBLISHED_MAX);
+            let published: Vec<Published> = open.map(|(group, session)| (*group, session.id, session.base)).collect();
+            status_page.put(Cell::Sessions, &published);
+        }
     }
 
     /// Sets the node that owns the sessions. Call this before the first session is created.
@@ -76,11 +135,10 @@ impl Sessions {
         }
     }
 
-    /// Returns a group's session, after replacing it if its open requests span too many numbers.
+    /// Returns a group's session, after replacing it if it is exhausted.
     fn current<'a>(&self, groups: &'a mut BTreeMap<GroupId, Session>, group: GroupId) -> &'a mut Session {
         let session = groups.entry(group).or_insert_with(|| Session::new(self.owner.get()));
-        let oldest = session.open_numbers.first().copied();
-        if oldest.is_some_and(|oldest| session.last - oldest >= OPEN_NUMBERS_MAX) {
+        if session.is_exhausted() {
             *session = Session::new(self.owner.get());
         }
         session
@@ -95,10 +153,12 @@ impl Sessions {
 
     /// Records that the group has opened the session.
     pub fn on_opened(&self, group: GroupId, id: RandomId) {
-        if let Some(session) = self.groups.lock().get_mut(&group)
+        let mut groups = self.groups.lock();
+        if let Some(session) = groups.get_mut(&group)
             && session.id == id
         {
             session.is_open = true;
+            self.publish(&groups);
         }
     }
 
@@ -150,7 +210,61 @@ impl Drop for Request {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::FIRST_DATA_GROUP;
+    use crate::wire::{FIRST_DATA_GROUP, encode};
+    use crate::{NodeMemory, RingSizes, Topology};
+    use mareedb_planted::{Fault, plant};
+
+    fn status_page() -> StatusPageWriter {
+        let topology = Topology { shards: 1, readers: 1, workers: 0, sizes: RingSizes::uniform(1 << 16) };
+        NodeMemory::create(topology, "{}", RandomId::generate()).unwrap().status_page()
+    }
+
+    /// Returns the reference of the first request in each of three processes. Only the first one opens a session.
+    fn first_requests() -> [SessionRef; 3] {
+        let page = status_page();
+        let first = Sessions::resume(page.clone());
+        first.on_opened(FIRST_DATA_GROUP, first.session_to_open(FIRST_DATA_GROUP).unwrap());
+        [first, Sessions::resume(page.clone()), Sessions::resume(page)]
+            .map(|sessions| sessions.start_request_if_open(FIRST_DATA_GROUP).unwrap().origin)
+    }
+
+    #[test]
+    fn once_4_a_successor_continues_a_session_above_all_numbers_of_its_predecessor() {
+        let are_apart = |all: [SessionRef; 3]| all.windows(2).all(|two| two[1].low_water >= two[0].sequence + RUN_NUMBERS);
+        let requests = first_requests();
+        assert!(requests.iter().all(|request| request.session == requests[0].session));
+        assert!(are_apart(requests));
+        assert_ne!(requests[1].sequence, first_requests()[1].sequence, "a copy of the machine picks other numbers");
+        plant(Some(Fault::SessionNumbersReused));
+        let planted = first_requests();
+        plant(None);
+        assert!(!are_apart(planted));
+    }
+
+    #[test]
+    fn once_4_a_process_replaces_a_session_before_it_reaches_the_numbers_of_its_successor() {
+        let sessions = Sessions::new();
+        sessions.on_opened(FIRST_DATA_GROUP, sessions.session_to_open(FIRST_DATA_GROUP).unwrap());
+        sessions.groups.lock().get_mut(&FIRST_DATA_GROUP).unwrap().last = RUN_NUMBERS - 1;
+        let next = || sessions.start_request_if_open(FIRST_DATA_GROUP).map(|request| request.origin.sequence);
+        assert_eq!([next(), next()], [Some(RUN_NUMBERS), None]);
+    }
+
+    #[test]
+    fn a_session_is_not_continued_if_it_was_never_opened_or_its_numbers_could_overflow() {
+        let page = status_page();
+        let unopened = Sessions::resume(page.clone()).session_to_open(FIRST_DATA_GROUP).unwrap();
+        let next = || Sessions::resume(page.clone()).session_to_open(FIRST_DATA_GROUP);
+        assert!(next().is_some_and(|id| id != unopened));
+        page.put(Cell::Sessions, &vec![(FIRST_DATA_GROUP, unopened, BASE_MAX + 1)]);
+        assert!(next().is_some_and(|id| id != unopened));
+    }
+
+    #[test]
+    fn once_4_the_published_sessions_always_fit_into_their_cell() {
+        let largest: Published = (GroupId(!0), RandomId(!0), !0);
+        assert!(encode(&vec![largest; PUBLISHED_MAX]).len() <= crate::status_page::CELL_BYTES_MAX);
+    }
 
     #[test]
     fn the_low_water_mark_stays_below_every_open_request() {

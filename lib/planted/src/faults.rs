@@ -332,6 +332,7 @@ faults! {
     ShardsBeforeFinalize,
     SilentMemberLost,
     SinglePartitionAdvanced,
+    SessionNumbersReused,
     SlotHidesOwnRecord,
     SnapshotMoves,
     SnapshotReadsLatest,

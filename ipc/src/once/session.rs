@@ -230,7 +230,8 @@ mod tests {
 
     #[test]
     fn once_4_a_successor_continues_a_session_above_all_numbers_of_its_predecessor() {
-        let are_apart = |all: [SessionRef; 3]| all.windows(2).all(|two| two[1].low_water >= two[0].sequence + RUN_NUMBERS);
+        let are_apart =
+            |all: [SessionRef; 3]| all.windows(2).all(|two| two[1].low_water >= two[0].sequence + RUN_NUMBERS);
         let requests = first_requests();
         assert!(requests.iter().all(|request| request.session == requests[0].session));
         assert!(are_apart(requests));

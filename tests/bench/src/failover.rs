@@ -14,6 +14,8 @@ use std::time::Duration;
 
 const RATE: u32 = 400;
 const CLIENTS: usize = 12;
+/// Number of rounds after which a comparison switches to the other build.
+const ROUNDS_PER_TURN: u32 = 3;
 
 /// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
@@ -103,8 +105,30 @@ fn start_load(cluster: &Cluster, clients: usize, rate: u32) -> Load {
     Load::start(Plan { targets, clients, rate, value_bytes: 128, prefix: "failover-".into() })
 }
 
-/// Kills each daemon of the leader `count` times under the default load. Returns the median write pause per daemon.
-pub(crate) async fn leader_pauses_ms(server: &Path, dir: &Path, count: u32) -> Result<[(DaemonName, f64); 3], String> {
+/// Kills each daemon of the leader `count` times with each of two builds. Returns their median write pauses per daemon.
+///
+/// The builds take turns, because the disk's latency drifts.
+pub(crate) async fn leader_pauses_ms(
+    servers: [&Path; 2],
+    dir: &Path,
+    count: u32,
+) -> Result<[(DaemonName, [f64; 2]); 3], String> {
+    let mut rounds = [Vec::new(), Vec::new()];
+    for done in (0..count).step_by(ROUNDS_PER_TURN as usize) {
+        for (server, rounds) in servers.into_iter().zip(&mut rounds) {
+            rounds.extend(kill_leader_daemons(server, dir, ROUNDS_PER_TURN.min(count - done)).await?);
+        }
+    }
+    // Use the slowest client of each round, because most clients do not notice the loss of one gatewayd.
+    let median = |rounds: &[Round], daemon| {
+        let own = rounds.iter().filter(|round| round.daemon == daemon);
+        median_and_max_ms(own.filter_map(|round| round.stalls_us.iter().max())).0
+    };
+    Ok(DAEMONS.map(|daemon| (daemon, rounds.each_ref().map(|rounds| median(rounds, daemon)))))
+}
+
+/// Starts a cluster, and kills each daemon of its leader `count` times under the default load.
+async fn kill_leader_daemons(server: &Path, dir: &Path, count: u32) -> Result<Vec<Round>, String> {
     let mut local = LocalCluster::start(server, dir).await?;
     let (load, mut rounds) = (start_load(&local.cluster, CLIENTS, RATE), Vec::new());
     for daemon in (0..count).flat_map(|_| DAEMONS) {
@@ -114,11 +138,7 @@ pub(crate) async fn leader_pauses_ms(server: &Path, dir: &Path, count: u32) -> R
         return Err(format!("a write failed: {failure}"));
     }
     local.cluster.stop_all(Duration::from_secs(20)).map_err(to_text)?;
-    // Use the slowest client of each round, because most clients do not notice the loss of one gatewayd.
-    Ok(DAEMONS.map(|daemon| {
-        let own = rounds.iter().filter(|round| round.daemon == daemon);
-        (daemon, median_and_max_ms(own.filter_map(|round| round.stalls_us.iter().max())).0)
-    }))
+    Ok(rounds)
 }
 
 /// Runs all rounds and prints the results.

@@ -1,7 +1,8 @@
 //! `maree-db-bench release`: compares this build with the last release on the headline figures, and fails if one has
 //! regressed.
 //!
-//! Throughput is measured in alternating windows, as in [`compare`]. The other benchmarks run once for each build.
+//! Throughput is measured in alternating windows, as in [`compare`], and write pauses in alternating turns. The other
+//! benchmarks run once for each build.
 
 use crate::local::this_server;
 use crate::process::output_of;
@@ -38,7 +39,7 @@ pub struct Args {
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u64).range(1..))]
     pub window_ms: u64,
     /// Number of times to kill each daemon of the leader.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u32).range(1..))]
     pub rounds: u32,
     /// Amount of data for the join, the restore and the import, in megabytes.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..))]
@@ -148,12 +149,8 @@ async fn measure(args: &Args, part: Part, [release, this]: [&Path; 2], dir: Path
         Part::Tls => throughput(256, &[(Put, 64)]).await,
         Part::Bft => throughput(256, &[(Put, 256)]).await,
         Part::Failover => {
-            let before = failover::leader_pauses_ms(release, &dir, args.rounds).await?;
-            let pauses = before.into_iter().zip(failover::leader_pauses_ms(this, &dir, args.rounds).await?);
-            let figure = |((daemon, before), (_, now))| {
-                Figure::time(&format!("write pause, {daemon} killed (ms)"), [before, now])
-            };
-            Ok(pauses.map(figure).collect())
+            let pauses = failover::leader_pauses_ms([release, this], &dir, args.rounds).await?;
+            Ok(pauses.map(|(daemon, both)| Figure::time(&format!("write pause, {daemon} killed (ms)"), both)).into())
         }
         Part::Join => {
             let args = members::Args { mib: args.megabytes.into(), rate: 400, only_join: true, dir };

@@ -125,24 +125,22 @@ fn all_advanced(before: &[Option<u64>], now: &[Option<u64>], more: u64, counted:
     })
 }
 
-/// Injects a daemon failure, and waits until the daemon has restarted and writes have resumed. Returns the restart time
-/// in milliseconds and each client's longest delay.
+/// Injects a daemon failure, and waits until the daemon has restarted and writes have resumed. Returns the time of
+/// the failure and each client's longest delay.
 async fn inject_failure(
     node: &Node,
     load: &Load,
     daemon: DaemonName,
     failure: Failure,
     limit: Duration,
-) -> Result<(u64, Vec<u64>), String> {
+) -> Result<(Instant, Vec<u64>), String> {
     load.take_longest_delays();
     let signal = match failure {
         Failure::Crash => Signal::SIGKILL,
         Failure::Hang => Signal::SIGSTOP,
     };
-    let failed_at = Instant::now();
     let pid = node.signal_daemon(daemon, signal).ok_or_else(|| format!("{}: {daemon} is not running", node.name))?;
-    node.await_restart(daemon, pid, limit).await?;
-    let restart_ms = u64::try_from(failed_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let failed_at = Instant::now();
     // The round lasts at least 700 ms.
     if !writes_resume(load, failed_at + limit, |_| true).await {
         return Err(format!(
@@ -152,8 +150,10 @@ async fn inject_failure(
         ));
     }
     tokio::time::sleep_until((failed_at + Duration::from_millis(700)).into()).await;
+    // Polling the processes any earlier would take CPU time from the restart that is being measured.
+    node.await_restart(daemon, pid, limit).await?;
     let stalls_us = load.take_longest_delays().into_iter().map(micros).collect();
-    Ok((restart_ms, stalls_us))
+    Ok((failed_at, stalls_us))
 }
 
 /// The effect of one failure on a cluster in BFT mode.
@@ -222,16 +222,17 @@ pub async fn fail_daemon(
     let watcher = &cluster.nodes[(index + 1) % cluster.nodes.len()];
     let before = watcher.get_json("/v1/cluster").await?;
     let failed_before = load.failed();
-    let (restart_ms, stalls_us) = inject_failure(node, load, daemon, failure, limit).await?;
+    let (failed_at, stalls_us) = inject_failure(node, load, daemon, failure, limit).await?;
     cluster.await_healthy(limit).await?;
     let after = watcher.get_json("/v1/cluster").await?;
     let status = node.get_json("/v1/node").await?;
-    let restarts = status["daemons"]
+    let since_failure_ms = u64::try_from(failed_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let (restarts, uptime_ms) = status["daemons"]
         .as_array()
         .into_iter()
         .flatten()
         .find(|entry| entry["name"] == daemon)
-        .and_then(|entry| json_u64(&entry["restarts"]))
+        .and_then(|entry| json_u64(&entry["restarts"]).zip(json_u64(&entry["uptime_ms"])))
         .ok_or_else(|| format!("{}: no {daemon} in /v1/node: {status}", node.name))?;
     let name = |status: &serde_json::Value| status["leader"].as_str().unwrap_or("none").to_owned();
     Ok(Round {
@@ -243,7 +244,7 @@ pub async fn fail_daemon(
         term: (json_u64(&before["term"]).unwrap_or(0), json_u64(&after["term"]).unwrap_or(0)),
         leader: (name(&before), name(&after)),
         restarts,
-        restart_ms,
+        restart_ms: since_failure_ms.saturating_sub(uptime_ms),
     })
 }
 

@@ -63,7 +63,7 @@ def seeds(first: int) -> list[Step]:
     def step(name: str, options: str) -> Step:
         return Step(name, lambda s: f"{BIN}/mareedb-sim {options} --seeds {first}.. --limit-s {s:.0f}", True)
 
-    return [step("raft", ""), step("bft", "--bft"), step("partitions", "--partitions"), step("etcd", "--etcd")]
+    return [step("raft", ""), *(step(mode, f"--{mode}") for mode in ("bft", "partitions", "etcd", "transactions"))]
 
 
 def crash(_: int) -> list[Step]:

@@ -1,7 +1,7 @@
 //! Checks the client history with the same checkers that are used for real clusters.
 
 use crate::cluster::Cluster;
-use mareedb_history::check::{Options, RevisionScope, all, bank, committed, counter, late, revisions};
+use mareedb_history::check::{Options, RevisionScope, all, bank, committed, counter, late, lists, revisions};
 use mareedb_history::{History, Operation};
 
 /// The limit of the linearization search for one key, beyond which the key is undecided. It is rarely reached, because
@@ -52,7 +52,7 @@ fn id(checker: &str, anomaly: &str) -> &'static str {
     match checker {
         _ if anomaly == "written twice" => "ONCE-1",
         counter::NAME => "ONCE-1",
-        bank::NAME => "TXN-1",
+        bank::NAME | lists::NAME => "TXN-1",
         committed::NAME => "LIN-2",
         revisions::NAME => "LIN-3",
         late::NAME => "ONCE-2",

@@ -19,6 +19,7 @@ mod early_loss;
 mod executor;
 mod gateway;
 mod history_check;
+mod holds;
 mod idle_partitions;
 mod nemesis;
 mod network;
@@ -40,7 +41,7 @@ mod tamper;
 mod trace;
 
 use crate::plan::Plan;
-use crate::planted::{requires_bft, requires_partitions, simulated_faults};
+use crate::planted::{requires_bft, requires_partitions, requires_transactions, simulated_faults};
 use crate::run::{Options, Report, run};
 use crate::summary::Summary;
 use clap::Parser;
@@ -70,6 +71,9 @@ struct Arguments {
     /// Like --partitions, but with the group of the etcd API.
     #[arg(long, conflicts_with = "bft")]
     etcd: bool,
+    /// Like --partitions, but in short runs with many transactions across partitions. Implied by their planted faults.
+    #[arg(long, conflicts_with_all = ["bft", "etcd"])]
+    transactions: bool,
     /// Number of seeds that run concurrently. The default is the number of processors.
     #[arg(long)]
     jobs: Option<NonZeroUsize>,
@@ -107,6 +111,7 @@ impl Arguments {
             bft: self.bft || planted.is_some_and(requires_bft),
             partitions: self.partitions || planted.is_some_and(requires_partitions),
             etcd: self.etcd,
+            transactions: self.transactions || planted.is_some_and(requires_transactions),
             verbose: self.verbose,
             dir: self.dir.clone(),
             cancelled: Arc::default(),

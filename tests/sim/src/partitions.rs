@@ -20,6 +20,9 @@ use std::rc::Rc;
 const INTERVAL_MS: u64 = 3_000;
 /// Split points before, between and within the clients' keys. `bank.c` spreads the bank over two partitions.
 const BOUNDARIES: [&str; 9] = ["bank.c", "bank.c", "counter", "k0", "k1", "k3", "once.", "once.1", "probe"];
+/// The same two in runs that concentrate on transactions. The first split point is used at once.
+const TRANSACTIONS_INTERVAL_MS: u64 = 1_000;
+const TRANSACTIONS_BOUNDARIES: [&str; 6] = ["job.2", "job.2", "bank.c", "k1", "moved.2", "p"];
 /// Number of replicas per partition with `spread` placement.
 const REPLICAS: usize = 3;
 
@@ -38,6 +41,8 @@ pub struct Partitioned {
     pub has_etcd: bool,
     /// Whether the operator splits and moves partitions.
     has_operator: bool,
+    /// Whether the clients mostly run transactions across partitions.
+    pub is_about_transactions: bool,
 }
 
 impl Partitioned {
@@ -78,6 +83,7 @@ pub fn plan(seed: u64) -> Plan {
             heal_after_ms: *rng.pick(&[2_000, 6_000, 600_000]),
             has_etcd: false,
             has_operator: true,
+            is_about_transactions: false,
         }),
         ..plan
     }
@@ -95,6 +101,26 @@ pub fn plan_with_etcd(seed: u64) -> Plan {
     plan
 }
 
+/// Generates the plan of a short run with many transactions across partitions, and without membership changes.
+pub fn plan_with_transactions(seed: u64) -> Plan {
+    let mut rng = Random::of(seed, 27);
+    let mut plans = std::iter::repeat_with(|| plan(rng.next_u64()));
+    let plan = plans.find(|plan| plan.spares == 0 && plan.byte_ns == 0).expect("the plans do not end");
+    Plan {
+        faulty_s: 10,
+        gap_ms: *rng.pick(&[700, 1_500, 3_000]),
+        clients: 5,
+        // The transactions of different clients must often overlap.
+        think_ms: (plan.delay_us + plan.write_us) / 500 + 20,
+        // With padding, the result of a transaction may be too large for its commit.
+        value_bytes: *rng.pick(&[0, 400]),
+        loss: None,
+        joins_ns: None,
+        partitions: plan.partitions.map(|it| Partitioned { split_bytes: 0, is_about_transactions: true, ..it }),
+        ..plan
+    }
+}
+
 /// Returns the view of the node that leads the first partition.
 pub fn view(cluster: &Cluster) -> Option<ClusterView> {
     let node = &cluster.nodes[nemesis::leader(cluster)?];
@@ -108,7 +134,7 @@ pub fn voters(group: &GroupView) -> impl Iterator<Item = NodeId> {
 }
 
 /// Generates a random operator request, which may or may not be feasible.
-fn random_action(view: &ClusterView, rng: &mut Random) -> Option<PartitionAction> {
+fn random_action(view: &ClusterView, boundaries: &[&'static str], rng: &mut Random) -> Option<PartitionAction> {
     let name = |node: NodeId| Some(view.member(node)?.name.clone());
     let all = view.data_groups();
     let partition = all.get(rng.index(all.len().max(1)))?;
@@ -122,7 +148,7 @@ fn random_action(view: &ClusterView, rng: &mut Random) -> Option<PartitionAction
         }
         3 => PartitionAction::Lead { group, node: name(voter)? },
         4 => PartitionAction::Unpin { group },
-        _ => PartitionAction::Split { at: Bytes::from_static(rng.pick(&BOUNDARIES).as_bytes()) },
+        _ => PartitionAction::Split { at: Bytes::from_static(rng.pick(boundaries).as_bytes()) },
     })
 }
 
@@ -134,17 +160,23 @@ pub async fn operate(cluster: Rc<Cluster>, seed: u64) {
     let end = cluster.world.now_ns() + cluster.plan.faulty_s * 1_000_000_000;
     let mut rng = Random::of(seed, 22);
     let mut operator = Operator::new(cluster.clone(), Random::of(seed, 23));
+    let (mut interval_ms, mut boundaries) = (INTERVAL_MS, &BOUNDARIES[..]);
+    if cluster.plan.is_about_transactions() {
+        (interval_ms, boundaries) = (TRANSACTIONS_INTERVAL_MS, &TRANSACTIONS_BOUNDARIES[..]);
+        operator.submit(MembersAction::Partition(PartitionAction::Split { at: boundaries[0].into() })).await;
+    }
     loop {
-        operator.pause(INTERVAL_MS).await;
+        operator.pause(interval_ms).await;
         if cluster.world.now_ns() > end {
             return;
         }
-        let Some(action) = view(&cluster).and_then(|view| random_action(&view, &mut rng)) else {
+        let Some(action) = view(&cluster).and_then(|view| random_action(&view, boundaries, &mut rng)) else {
             continue;
         };
         cluster.world.note(|| format!("the operator asks to {action}"));
-        if !cluster.plan.fault_free && rng.chance(300) {
-            // A split lasts only a few round trips and writes, so other faults rarely hit it.
+        if !cluster.plan.fault_free && rng.chance(interval_ms / 10) {
+            // A split lasts only a few round trips and writes, so other faults rarely hit it. This happens equally
+            // often with any interval.
             let step_ns = (cluster.plan.delay_us + cluster.plan.write_us) * 1_000;
             let after = rng.below(15 * step_ns + 50_000_000);
             let (cluster, mut rng) = (cluster.clone(), Random::of(rng.next_u64(), 24));

@@ -303,6 +303,11 @@ impl Plan {
         self.bft.as_ref()?.misbehaviour(node)
     }
 
+    /// Returns whether the run concentrates on transactions across partitions.
+    pub fn is_about_transactions(&self) -> bool {
+        self.partitions.is_some_and(|it| it.is_about_transactions)
+    }
+
     /// Returns the total number of nodes, including spares.
     pub fn machines(&self) -> usize {
         self.nodes + self.spares

@@ -6,6 +6,25 @@ use crate::plan::{Kind, Plan};
 use mareedb_consensusd::bft::byzantine::Misbehaviour;
 use mareedb_planted::Fault;
 
+/// The faults in transactions across partitions that lose a part, or show it at the wrong time.
+const BREAKS_ATOMICITY: [Fault; 15] = [
+    Fault::HoldIgnoresHolds,
+    Fault::WriteIgnoresHolds,
+    Fault::DeadlineIgnored,
+    Fault::FinishRepeated,
+    Fault::SplitIgnoresHolds,
+    Fault::HoldIgnoresSplit,
+    Fault::GetIgnoresHolds,
+    Fault::TicketPassesRound,
+    Fault::TicketTrailsRound,
+    Fault::DecisionForgotten,
+    Fault::StampBeforeFinish,
+    Fault::CloseIgnoresHolds,
+    Fault::FloorBeforeFinish,
+    Fault::LatestDeadlineUsed,
+    Fault::RetryAfterCommit,
+];
+
 /// Returns the ids of the invariants that a planted fault breaks, and substrings of the exit or alarm messages that it
 /// causes. The table in docs/internals/simulation.md must match.
 pub fn symptoms(fault: Fault) -> &'static [&'static str] {
@@ -71,6 +90,8 @@ pub fn symptoms(fault: Fault) -> &'static [&'static str] {
         Fault::KeysNotInherited => &["ONCE-1"],
         // The partition is permanently leaderless.
         Fault::DropsUnconfirmed => &["LIVE"],
+        Fault::HoldNeverExpires => &["TXN-3"],
+        _ if BREAKS_ATOMICITY.contains(&fault) => &["TXN-1", "LIN-1"],
         // Other tests detect the remaining faults.
         _ => &[],
     }
@@ -119,6 +140,11 @@ pub fn requires_partitions(fault: Fault) -> bool {
             | Fault::PreviousReportCounts
             | Fault::RejectedSealsCount
     )
+}
+
+/// Returns whether a planted fault is in the code of transactions across partitions.
+pub fn requires_transactions(fault: Fault) -> bool {
+    fault == Fault::HoldNeverExpires || BREAKS_ATOMICITY.contains(&fault)
 }
 
 /// Returns whether a run with this plan can detect a fault. For example, some faults need membership changes or

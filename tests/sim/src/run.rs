@@ -7,7 +7,7 @@ use crate::early_loss::EarlyLoss;
 use crate::executor::{Executor, Panicked};
 use crate::node::Node;
 use crate::plan::Plan;
-use crate::{bft, idle_partitions, nemesis, operator, panics, partitions, rebuilds, tamper, trace};
+use crate::{bft, holds, idle_partitions, nemesis, operator, panics, partitions, rebuilds, tamper, trace};
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::world;
@@ -37,8 +37,8 @@ pub const CONVERGE_TIMEOUT_NS: u64 = 40 * SECOND;
 const DETECTION_DELAY_NS: u64 = 4 * SECOND;
 /// Time limit for rebuilding all tampered replicas. After failed attempts, a rebuild backs off for up to a minute.
 const REBUILD_TIMEOUT_NS: u64 = 90 * SECOND;
-/// Network delays in a probe's write: a session and a put, each forwarded to the leader and replicated.
-const PROBE_HOPS: u64 = 8;
+/// How long transactions continue after the recovery, so that some are abandoned while no other fault is active.
+const CALM_NS: u64 = 2 * SECOND;
 /// Time limit for the final reads.
 const READ_TIMEOUT_NS: u64 = 40 * SECOND;
 
@@ -59,6 +59,8 @@ pub struct Options {
     pub partitions: bool,
     /// Whether the cluster has the group of the etcd API.
     pub etcd: bool,
+    /// Whether the run concentrates on transactions across partitions.
+    pub transactions: bool,
     /// Whether events are printed as they occur.
     pub verbose: bool,
     /// The directory for the trees. The default is `/dev/shm` if it exists.
@@ -72,6 +74,7 @@ impl Options {
     pub fn mode_argument(&self) -> &'static str {
         match (self.bft, self.partitions) {
             (true, _) => " --bft",
+            _ if self.transactions => " --transactions",
             _ if self.etcd => " --etcd",
             (_, true) => " --partitions",
             _ => "",
@@ -82,6 +85,8 @@ impl Options {
     pub fn plan(&self, seed: u64) -> Plan {
         if self.bft {
             bft::plan(seed)
+        } else if self.transactions {
+            partitions::plan_with_transactions(seed)
         } else if self.etcd {
             partitions::plan_with_etcd(seed)
         } else if self.partitions {
@@ -245,6 +250,9 @@ impl Run {
             return Ok(());
         }
         nemesis::heal(cluster);
+        if cluster.plan.partitions.is_some() {
+            world.spawn(None, holds::watch(cluster.clone(), self.clients.clone()));
+        }
         *healed_ns = self.probe(client::PROBE, "after the faults ended")?;
         if self.is_violated() {
             return Ok(());
@@ -255,7 +263,11 @@ impl Run {
         if self.is_violated() {
             return Ok(());
         }
-        self.check_unreachable_leader()?;
+        if cluster.plan.is_about_transactions() {
+            world.run(CALM_NS, &|| self.is_violated())?;
+        } else {
+            self.check_unreachable_leader()?;
+        }
         if self.is_violated() {
             return Ok(());
         }
@@ -264,7 +276,8 @@ impl Run {
         let is_over = || {
             let is_quiet = self.clients.busy.get() == 0
                 && !self.cluster.is_changing()
-                && partitions::unfinished(cluster).is_none();
+                && partitions::unfinished(cluster).is_none()
+                && !holds::exist(self.usable_nodes());
             self.is_violated() || (is_quiet && self.are_replicas_equal())
         };
         world.run(timeout_ns, &is_over)?;
@@ -296,7 +309,14 @@ impl Run {
             cluster.report_violation("LIVE", message);
             return Ok(());
         }
+        if holds::exist(self.usable_nodes()) {
+            cluster.report_violation("TXN-3", "a transaction was never resolved".into());
+            return Ok(());
+        }
         self.check_final_state()?;
+        if cluster.plan.is_about_transactions() {
+            return Ok(());
+        }
         idle_partitions::check_moves(cluster, self.seed)?;
         idle_partitions::check_failover(cluster)
     }
@@ -308,10 +328,7 @@ impl Run {
         self.clients.probed_ns.set(None);
         let body = client::probe(cluster.clone(), self.clients.clone(), self.seed, number);
         world.spawn(None, body);
-        // The probe writes to one partition after another, which takes seconds if the nodes are far apart.
-        let more_writes = partitions::view(cluster).map_or(0, |view| view.data_groups().len().saturating_sub(1));
-        let travel_ns = more_writes as u64 * PROBE_HOPS * cluster.plan.delay_us * 1_000;
-        let limit = RECOVERY_TIMEOUT_NS * cluster.plan.timeout_factor() + travel_ns;
+        let limit = RECOVERY_TIMEOUT_NS * cluster.plan.timeout_factor();
         let probed = || self.clients.probed_ns.get();
         // Waiting for the operator or for a copy over a slow link does not count as recovery time.
         let (start, latest_start) = (Cell::new(from), from + REBUILD_TIMEOUT_NS);

@@ -78,6 +78,10 @@ fn a_node_that_missed_a_split_helps_to_elect_a_leader() -> Result<(), Failed> {
     simulate(&["--partitions", "--seeds", "13004"])
 }
 
+fn transactions_across_partitions_are_serializable() -> Result<(), Failed> {
+    simulate(&["--transactions", "--seeds", "0..2"])
+}
+
 fn the_etcd_group_forms_and_converges() -> Result<(), Failed> {
     simulate(&["--etcd", "--seeds", "0"])
 }
@@ -101,6 +105,7 @@ fn main() {
             "a_node_that_missed_a_split_helps_to_elect_a_leader",
             a_node_that_missed_a_split_helps_to_elect_a_leader,
         ),
+        Trial::test("transactions_across_partitions_are_serializable", transactions_across_partitions_are_serializable),
         Trial::test("the_etcd_group_forms_and_converges", the_etcd_group_forms_and_converges),
     ];
     for line in include_str!("../planted-seeds.txt").lines() {

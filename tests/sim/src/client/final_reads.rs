@@ -25,6 +25,7 @@ pub async fn read_all(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64) {
     if client.is_partitioned() {
         client.refresh_routes();
     }
+    client.read_all_lists().await;
     if clients.opened.get() {
         client.accounts(Consistency::Linearizable).await;
     }

@@ -5,19 +5,25 @@
 //! `Client::run_operation` picks the operations.
 
 mod bank;
+mod coordinator;
 mod etcd;
 mod final_reads;
+mod known_lists;
 mod paused_gateway;
+mod probe;
 mod request;
 mod routes;
 mod session;
+mod transactions;
 mod txn;
 
 pub use etcd::write_etcd;
 pub use final_reads::read_all;
+pub use probe::probe;
 
 use crate::cluster::Cluster;
 use bytes::Bytes;
+use known_lists::KnownLists;
 use mareedb_history::Random;
 use mareedb_history::{Call, Consistency, Operation, Outcome, Response};
 use mareedb_ipc::wire::stable::command::{IdempotencyKey, Item, Op, Txn};
@@ -79,7 +85,7 @@ pub struct Clients {
     pub final_reads_done: Cell<bool>,
     /// Whether the bank was opened, or may have been.
     opened: Cell<bool>,
-
+    lists: RefCell<KnownLists>,
     sessions: RefCell<BTreeMap<SessionKey, Rc<Session>>>,
 }
 
@@ -108,6 +114,8 @@ struct Client {
     leader: usize,
     /// Whether the client must stay with its current node, because it uses that node's session.
     is_pinned: bool,
+    /// Whether the client always waits the longest time for a reply, and tries the nodes in turn.
+    is_patient: bool,
     values: u64,
     known: Vec<Option<String>>,
     /// The revisions from the most recent replies, oldest first.
@@ -162,20 +170,6 @@ pub async fn read_at(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, node
     clients.busy.set(clients.busy.get() - 1);
 }
 
-/// Writes to each partition, retrying until the write is acknowledged.
-pub async fn probe(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, number: usize) {
-    let mut client = Client::new(cluster, clients.clone(), seed, number);
-    client.write_until_acknowledged("probe").await;
-    if client.is_partitioned() {
-        client.refresh_routes();
-        for boundary in client.boundaries() {
-            let key = format!("{}{PROBE_SUFFIX}", String::from_utf8_lossy(&boundary));
-            client.write_until_acknowledged(&key).await;
-        }
-    }
-    clients.probed_ns.set(Some(client.cluster.world.now_ns()));
-}
-
 /// Returns the first honest node at or after `from`. An ordinary client trusts the node that it connects to.
 fn trusted_node(cluster: &Cluster, from: usize) -> usize {
     let mut nodes = (0..cluster.nodes.len()).cycle().skip(from);
@@ -206,12 +200,24 @@ impl Client {
             routes: Routes::default(),
             leader,
             is_pinned: false,
+            is_patient: false,
             values: 0,
             known: vec![None; cluster.plan.keys],
             revisions: Vec::new(),
             cluster,
             clients,
         }
+    }
+
+    /// Returns a client with the same routes and sessions, which can send requests concurrently with this one.
+    fn fork(&mut self) -> Client {
+        let new = Client::new(self.cluster.clone(), self.clients.clone(), self.rng.next_u64(), self.number);
+        Client { session: self.session.clone(), routes: self.routes.clone(), leader: self.leader, ..new }
+    }
+
+    /// Returns the approximate time that a command takes to get a ticket and to be committed, in nanoseconds.
+    fn step_ns(&self) -> u64 {
+        (8 * self.cluster.plan.delay_us + 3 * self.cluster.plan.write_us + 500) * 1_000
     }
 
     async fn run_operation(&mut self) {
@@ -221,6 +227,9 @@ impl Client {
         }
         if self.number == 0 && !self.clients.opened.get() {
             return self.open().await;
+        }
+        if self.cluster.plan.is_about_transactions() {
+            return Box::pin(self.run_transaction()).await;
         }
         let key_index = self.rng.index(self.cluster.plan.keys);
         match self.rng.below(100) {
@@ -250,19 +259,6 @@ impl Client {
         let start_ns = self.cluster.world.now_ns();
         let outcome = self.change(&call).await;
         self.record(start_ns, call, outcome);
-    }
-
-    async fn write_until_acknowledged(&mut self, key: &str) {
-        loop {
-            let call = Call::Put { key: key.into(), value: self.value() };
-            let start_ns = self.cluster.world.now_ns();
-            let outcome = self.change(&call).await;
-            let is_acknowledged = matches!(outcome, Outcome::Ok(_));
-            self.record(start_ns, call, outcome);
-            if is_acknowledged {
-                return;
-            }
-        }
     }
 
     async fn change(&mut self, call: &Call) -> Outcome {

@@ -29,6 +29,8 @@ const SHORT_DEADLINE_MS: std::ops::Range<u64> = 10..1_000;
 const ROUTES_MAX: usize = 20;
 /// The rejection reason for a write that reached the wrong partition, or a partition that is being split.
 const WRONG_EPOCH: &str = "wrong epoch";
+/// The reason for a failed read of a key that a transaction across partitions holds.
+const HELD: &str = "held";
 
 /// Returns the first key that a query covers.
 fn first_key(query: &Query) -> &[u8] {
@@ -37,6 +39,10 @@ fn first_key(query: &Query) -> &[u8] {
         Query::Range { start, .. } => start,
         Query::Sorted(_) | Query::Elections => b"",
     }
+}
+
+fn attempt_of_write(outcome: &Outcome) -> Option<Attempt> {
+    Attempt::of_outcome(outcome, false)
 }
 
 /// The result of a command.
@@ -89,7 +95,7 @@ impl Client {
         let first = txn.ops().find_map(|op| Some(op.keys()?.0.clone())).unwrap_or_default();
         for _ in 0..ROUTES_MAX {
             if !txn.is_within(&self.route(&first)) {
-                return WriteResult::Rejected("the transaction spans partitions".into());
+                return Box::pin(self.coordinate(txn, key)).await;
             }
             match self.send_in_session(txn.clone(), EPOCH, key).await {
                 WriteResult::Rejected(reason) if reason == WRONG_EPOCH => {
@@ -121,7 +127,7 @@ impl Client {
             let (request, idempotency) = (session.start_request(), key.cloned());
             (encode_command(&Command::Write { origin: request.origin, epoch, idempotency, txn: txn.clone() }), request)
         };
-        match self.retry(request).await {
+        match self.retry(request, attempt_of_write).await {
             Ok(Outcome::Done(result)) => WriteResult::Done(result),
             Ok(other) => {
                 let message = format!("client{} got an unexpected outcome: {other:?}", self.number);
@@ -155,11 +161,16 @@ impl Client {
 
     /// Proposes a command whose sequence number, if it has one, belongs to the caller.
     pub(super) async fn propose(&mut self, command: Bytes) -> Result<Outcome, WriteResult> {
-        self.retry(|| (command.clone(), ())).await
+        self.retry(|| (command.clone(), ()), attempt_of_write).await
     }
 
-    /// Proposes a command until it has an outcome or the client gives up. `request` numbers and encodes it.
-    async fn retry<R>(&mut self, request: impl Fn() -> (Bytes, R)) -> Result<Outcome, WriteResult> {
+    /// Proposes a command until it has an outcome or the client gives up. `request` numbers and encodes it,
+    /// and `attempt_of` returns `None` for the outcomes that are final.
+    pub(super) async fn retry<R>(
+        &mut self,
+        request: impl Fn() -> (Bytes, R),
+        attempt_of: fn(&Outcome) -> Option<Attempt>,
+    ) -> Result<Outcome, WriteResult> {
         let (mut state, deadline) = (WriteState::Unnumbered, self.deadline());
         loop {
             let Some((command, _)): Option<&(Bytes, R)> = state.request() else {
@@ -167,9 +178,10 @@ impl Client {
                 continue;
             };
             let (attempt, reason) = match self.attempt(command.clone()).await {
-                Ok(outcome) => match Attempt::of_outcome(&outcome, false) {
+                Ok(outcome) => match attempt_of(&outcome) {
                     None => return Ok(outcome),
                     Some(Attempt::WrongPartition) => (Attempt::WrongPartition, WRONG_EPOCH.into()),
+                    Some(Attempt::Blocked) => (Attempt::Blocked, "a transaction holds the key".into()),
                     // A run is too short for an idle session to expire.
                     Some(attempt) => {
                         let message = format!("client{}: the group has lost the client's session", self.number);
@@ -220,10 +232,10 @@ impl Client {
     /// Performs a linearizable read and returns the full response, including the partition's current revision.
     pub(super) async fn read_page(&mut self, query: &Query) -> Result<ReadResponse, String> {
         // Another partition may have issued the revision.
-        let closed = query.revision().filter(|_| self.boundaries().len() > 1);
-        let deadline = self.deadline();
+        let mut closed = query.revision().filter(|_| self.boundaries().len() > 1);
+        let (deadline, mut query) = (self.deadline(), query.clone());
         loop {
-            self.route(first_key(query));
+            self.route(first_key(&query));
             let (node, group) = (self.leader, self.routes.group);
             let index = match closed {
                 Some(revision) => self.call(|call| ToConsensus::Close { call, group, revision }).await,
@@ -231,8 +243,17 @@ impl Client {
             };
             match index {
                 Reply::Received(FromConsensus::ReadIndex { result: Ok(index), .. }) => {
-                    if let Some(read) = self.read_from(node, query, (index, closed.is_some())).await {
-                        return read;
+                    match self.read_from(node, &query, (index, closed.is_some())).await {
+                        // TXN-6: closing a new ticket applies the transaction if it has committed.
+                        Some(Err(reason)) if reason == HELD => {
+                            if let Ok(ticket) = self.take_ticket().await {
+                                query.set_revision(ticket);
+                                closed = Some(ticket);
+                                continue;
+                            }
+                        }
+                        Some(read) => return read,
+                        None => {}
                     }
                 }
                 Reply::Received(FromConsensus::ReadIndex { result: Err(error), .. }) => self.follow_error(&error),
@@ -278,6 +299,7 @@ impl Client {
                     return Some(Err("the revision is from another partition".into()));
                 }
                 Err(error) if self.is_too_old(&error) => return Some(Err(error.to_string())),
+                Err(ReadError::Held) => return Some(Err(HELD.into())),
                 Err(ReadError::NotApplied) => {}
                 Err(ReadError::NoReplica(_)) => return None,
                 // A replica that has applied the read index must have reached every revision that a client has seen.
@@ -348,8 +370,8 @@ impl Client {
             return Reply::Unsent;
         };
         // Retrying too soon would saturate a low-bandwidth link.
-        let timeout_ms = self.rng.within(REPLY_TIMEOUT_MS) * self.cluster.plan.timeout_factor();
-        let timeout = Duration::from_millis(timeout_ms);
+        let timeout_ms = if self.is_patient { REPLY_TIMEOUT_MS.end } else { self.rng.within(REPLY_TIMEOUT_MS) };
+        let timeout = Duration::from_millis(timeout_ms * self.cluster.plan.timeout_factor());
         match select(reply, Timer::after(timeout)).await {
             Either::Left((Ok(reply), _)) => Reply::Received(reply),
             Either::Left((Err(_), _)) | Either::Right(_) => Reply::Lost,
@@ -358,7 +380,7 @@ impl Client {
 
     /// Picks the time at which the client gives up, in nanoseconds. Some deadlines are short, because only then do
     /// operations fail with every attempt rejected.
-    fn deadline(&mut self) -> u64 {
+    pub(super) fn deadline(&mut self) -> u64 {
         let soon = self.rng.chance(150);
         let ms = self.rng.within(if soon { SHORT_DEADLINE_MS } else { LONG_DEADLINE_MS });
         self.cluster.world.now_ns() + ms * self.cluster.plan.timeout_factor() * 1_000_000
@@ -376,7 +398,9 @@ impl Client {
     }
 
     pub(super) fn try_another_node(&mut self) {
-        if !self.is_pinned {
+        if self.is_patient {
+            self.leader = (self.leader + 1) % self.cluster.nodes.len();
+        } else if !self.is_pinned {
             self.leader = trusted_node(&self.cluster, self.rng.index(self.cluster.nodes.len()));
         }
     }

@@ -6,14 +6,17 @@
 use super::Client;
 use super::request::Reply;
 use bytes::Bytes;
+use mareedb_ipc::two_phase::Partition;
 use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
 use mareedb_ipc::wire::stable::command::Item;
 use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::stable::log::KeyRange;
+use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, Revision};
 use std::collections::BTreeMap;
 
 /// A client's cached routing table.
+#[derive(Clone)]
 pub(super) struct Routes {
     all: Vec<(GroupId, KeyRange)>,
     /// The partition that the current request targets.
@@ -40,12 +43,22 @@ impl Client {
 
     /// Refreshes the partition boundaries from the view of the client's current node.
     pub(super) fn refresh_routes(&mut self) {
-        let gateway = self.cluster.nodes[self.leader].gateway.borrow();
-        let all = gateway.view.iter().flat_map(|view| view.partitions());
-        let all: Vec<_> = all.map(|it| (it.id, it.range.clone())).collect();
-        if all.len() >= self.routes.all.len() {
-            self.routes.all = all;
+        let cluster = self.cluster.clone();
+        let gateway = cluster.nodes[self.leader].gateway.borrow();
+        if let Some(view) = &gateway.view {
+            self.learn_routes(view);
         }
+    }
+
+    /// Adopts the partition boundaries of a view, unless the client knows newer ones.
+    pub(super) fn learn_routes(&mut self, view: &ClusterView) {
+        if view.partitions().len() >= self.routes.all.len() {
+            self.routes.all = view.partitions().iter().map(|it| (it.id, it.range.clone())).collect();
+        }
+    }
+
+    pub(super) fn partitions(&self) -> Vec<Partition> {
+        self.routes.all.iter().map(|(group, range)| Partition { group: *group, range: range.clone() }).collect()
     }
 
     /// Returns the first key of each partition.
@@ -55,9 +68,14 @@ impl Client {
 
     /// Switches to the partition that contains `key`, including its leader and session. Returns the partition's range.
     pub(super) fn route(&mut self, key: &[u8]) -> KeyRange {
+        let found = self.routes.all.iter().find(|(_, range)| range.contains(key));
+        let (group, range) = found.unwrap_or(&self.routes.all[0]).clone();
+        self.switch_to(group);
+        range
+    }
+
+    fn switch_to(&mut self, group: GroupId) {
         let routes = &mut self.routes;
-        let found = routes.all.iter().find(|(_, range)| range.contains(key));
-        let (group, range) = found.unwrap_or(&routes.all[0]).clone();
         if group != routes.group {
             routes.leaders.insert(routes.group, self.leader);
             routes.group = group;
@@ -65,10 +83,25 @@ impl Client {
             let client_group = self.number / self.cluster.plan.clients_per_session;
             self.session = self.clients.session((client_group, None, group));
         }
-        range
     }
 
-    async fn take_ticket(&mut self) -> Result<Revision, String> {
+    /// Returns a client that sends to one group, concurrently with others.
+    pub(super) fn sender_to(&mut self, group: GroupId) -> Client {
+        let mut sender = self.fork();
+        sender.switch_to(group);
+        sender
+    }
+
+    /// Remembers the leader that a sender has found, and returns the sender's group.
+    pub(super) fn adopt_leader(&mut self, sender: &Client) -> GroupId {
+        self.routes.leaders.insert(sender.routes.group, sender.leader);
+        if self.routes.group == sender.routes.group {
+            self.leader = sender.leader;
+        }
+        sender.routes.group
+    }
+
+    pub(super) async fn take_ticket(&mut self) -> Result<Revision, String> {
         match self.call(|call| ToConsensus::Ticket { call, above: Revision(0), follows_clock: false }).await {
             Reply::Received(FromConsensus::Ticket { result: Ok(ticket), .. }) => Ok(ticket),
             _ => {

@@ -1,0 +1,147 @@
+//! Drives gatewayd's coordinator of transactions across partitions (ADR 70). The simulated gateway sometimes pauses
+//! between two steps, and sometimes dies between them or with commands in flight.
+
+use super::Client;
+use super::request::WriteResult;
+use futures::future::{Either, join_all, select};
+use mareedb_ipc::once::{Attempt, Failure};
+use mareedb_ipc::two_phase::{Acquisition, Coordinator, End, Proposal, Retry, Step, Transaction, pause_after};
+use mareedb_ipc::wire::stable::command::{Command, IdempotencyKey, Outcome, Txn, encode_command};
+use mareedb_ipc::wire::stable::two_phase::{HOLD_MS, TxnId};
+use mareedb_ipc::wire::{GroupId, META_GROUP, RandomId};
+use mareedb_ipc::world::Timer;
+use std::pin::pin;
+use std::time::Duration;
+
+/// The chances per step that the gateway pauses and that it dies, in thousandths. Each blocks keys for about a second,
+/// so higher ones would leave few transactions to check.
+const PAUSE_CHANCE: u64 = 8;
+const DEATH_CHANCE: u64 = 8;
+
+impl Client {
+    /// Runs a transaction that spans partitions, in as many attempts as fit into the client's deadline.
+    pub(super) async fn coordinate(&mut self, txn: Txn, key: Option<&IdempotencyKey>) -> WriteResult {
+        let transaction = Transaction { txn, idempotency: key.cloned(), ..Transaction::default() };
+        let (deadline, mut acquisition, mut times_blocked) = (self.deadline(), Acquisition::Parallel, 0);
+        loop {
+            let id = TxnId(RandomId::generate());
+            let retry = match self.run_attempt(&transaction, id, acquisition).await {
+                Err(result) => return result,
+                Ok(End::Retry(retry)) => retry,
+                Ok(End::Done(result)) => return WriteResult::Done(result),
+                Ok(End::Unknown) => return WriteResult::Unknown("the commit got no response".into()),
+                Ok(end @ (End::Rejected(_) | End::TooManyPartitions(_))) => {
+                    self.cluster.report_violation("ANSWER", format!("client{}: {id} ended with {end:?}", self.number));
+                    return WriteResult::Unknown("unexpected outcome".into());
+                }
+            };
+            if self.cluster.world.now_ns() > deadline {
+                return WriteResult::Rejected(format!("{retry:?}"));
+            }
+            if let Retry::Blocked(_) = retry {
+                acquisition = Acquisition::InKeyOrder;
+                Timer::after(pause_after(times_blocked)).await;
+                times_blocked += 1;
+            } else {
+                self.pause().await;
+                self.refresh_routes();
+            }
+        }
+    }
+
+    /// Runs one attempt. If the gateway dies, returns what the client may assume about the transaction.
+    async fn run_attempt(
+        &mut self,
+        transaction: &Transaction,
+        id: TxnId,
+        acquisition: Acquisition,
+    ) -> Result<End, WriteResult> {
+        let (mut coordinator, mut step) = Coordinator::start(transaction, id, self.partitions(), acquisition);
+        loop {
+            let (delay, proposals) = match step {
+                Step::Propose { delay, proposals } => (delay, proposals),
+                Step::End { release, end } => {
+                    self.cluster.world.note(|| format!("client{}: {id} ends: {:.120}", self.number, describe(&end)));
+                    self.release(id, release).await;
+                    return Ok(end);
+                }
+            };
+            let pause_ms = if self.rng.chance(PAUSE_CHANCE) { self.rng.within(HOLD_MS / 2..HOLD_MS * 2) } else { 0 };
+            Timer::after(delay + Duration::from_millis(pause_ms)).await;
+            let is_commit = proposals[0].group == META_GROUP;
+            let Some(results) = self.propose_all(proposals).await else {
+                let reason = format!("the gateway died while it coordinated {id}");
+                return Err(if is_commit { WriteResult::Unknown(reason) } else { WriteResult::Rejected(reason) });
+            };
+            let mut next = None;
+            for (group, result) in results {
+                next = coordinator.on_result(group, result);
+            }
+            step = next.expect("the coordinator continues once all proposals have a result");
+        }
+    }
+
+    /// Sends the proposals of one step in parallel. Returns `None` if the gateway dies before or meanwhile.
+    async fn propose_all(&mut self, proposals: Vec<Proposal>) -> Option<Vec<(GroupId, Result<Outcome, Failure>)>> {
+        let step_ns = self.step_ns();
+        let dies_after_ns = self.rng.chance(DEATH_CHANCE).then(|| self.rng.below(2) * self.rng.below(step_ns));
+        let sending: Vec<_> = proposals
+            .into_iter()
+            .map(|proposal| {
+                let mut sender = self.sender_to(proposal.group);
+                async move {
+                    let result = sender.send_proposal(proposal).await;
+                    (sender, result)
+                }
+            })
+            .collect();
+        let sent = match dies_after_ns {
+            None => join_all(sending).await,
+            Some(ns) => {
+                if ns > 0 {
+                    select(pin!(join_all(sending)), Timer::after(Duration::from_nanos(ns))).await;
+                }
+                return None;
+            }
+        };
+        Some(sent.into_iter().map(|(sender, result)| (self.adopt_leader(&sender), result)).collect())
+    }
+
+    async fn send_proposal(&mut self, proposal: Proposal) -> Result<Outcome, Failure> {
+        if !self.open_session().await {
+            return Err(Failure::NotApplied);
+        }
+        let session = self.session.clone();
+        let request = || {
+            let request = session.start_request();
+            (proposal.clone().encode(request.origin), request)
+        };
+        let attempt_of = |outcome: &Outcome| (*outcome == Outcome::SessionUnknown).then_some(Attempt::SessionUnknown);
+        self.retry(request, attempt_of).await.map_err(|result| match result {
+            WriteResult::Rejected(_) => Failure::NotApplied,
+            WriteResult::Unknown(_) | WriteResult::Done(_) => Failure::OutcomeUnknown,
+        })
+    }
+
+    /// Releases holds, but does not wait for longer than they take to expire.
+    async fn release(&mut self, id: TxnId, groups: Vec<GroupId>) {
+        let releasing: Vec<_> = groups
+            .into_iter()
+            .map(|group| {
+                let mut sender = self.sender_to(group);
+                async move { sender.propose(encode_command(&Command::Release { id })).await.is_ok() }
+            })
+            .collect();
+        let expired = Timer::after(Duration::from_millis(HOLD_MS));
+        if let Either::Right(_) = select(pin!(join_all(releasing)), expired).await {
+            self.cluster.world.note(|| format!("client{}: {id} is not released", self.number));
+        }
+    }
+}
+
+fn describe(end: &End) -> String {
+    match end {
+        End::Done(result) => format!("committed at {}", result.revision),
+        other => format!("{other:?}"),
+    }
+}

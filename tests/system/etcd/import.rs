@@ -278,12 +278,8 @@ async fn assert_awaits_data(etcd: &EtcdClient) {
         let request = pb::WatchCreateRequest { key: bytes("a"), ..Default::default() };
         etcd.watch(request).await?.responses.message().await.map(drop)
     };
-    let snapshot = async {
-        let mut maintenance = pb::maintenance_client::MaintenanceClient::new(etcd.channel.clone());
-        maintenance.snapshot(pb::SnapshotRequest {}).await?.into_inner().message().await.map(drop)
-    };
     let results = [
-        snapshot.await,
+        super::snapshots::download(etcd).await.map(drop),
         etcd.put("a", "early").await.map(drop),
         etcd.leases().lease_grant(pb::LeaseGrantRequest { id: 0, ttl: 600 }).await.map(drop),
         etcd.leases().lease_leases(pb::LeaseLeasesRequest {}).await.map(drop),

@@ -121,7 +121,7 @@ impl Download {
     }
 }
 
-async fn download(etcd: &EtcdClient) -> Result<Vec<u8>, Status> {
+pub(super) async fn download(etcd: &EtcdClient) -> Result<Vec<u8>, Status> {
     Download::start(etcd).await?.finish().await
 }
 

@@ -7,6 +7,7 @@ use super::trace::Trace;
 use super::write::{blocked, classify, final_error, interrupted};
 use super::{AttemptError, PartitionRef, RETRY_DELAY, Router};
 use crate::limits::pauses::ConnectedAt;
+use crate::limits::responses::{no_capacity, results};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::join_all;
@@ -17,7 +18,7 @@ use mareedb_ipc::two_phase::{self, Acquisition, Coordinator, End, Partition, Pro
 use mareedb_ipc::wire::stable::command::{Command, Outcome, TxnResult, encode_command};
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::stable::two_phase::{HOLD_MS, PARTICIPANTS_MAX, TxnId};
-use mareedb_ipc::wire::{GroupId, META_GROUP, RandomId};
+use mareedb_ipc::wire::{GroupId, META_GROUP, RandomId, encoded_len};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard};
@@ -111,6 +112,9 @@ impl Router {
                     allow_retry().await?;
                     continue;
                 }
+                End::Retry(_) if results::has_missed() => {
+                    (AttemptError::NotProposed(ErrorCode::Overloaded, no_capacity().message), None)
+                }
                 End::Retry(Retry::Blocked(key)) => (blocked(), Some(key)),
                 End::Retry(Retry::Outdated) => (not_ready("one of its partitions is being split or upgraded"), None),
                 End::Retry(Retry::Late) => (not_ready("it did not commit before its holds expired"), None),
@@ -132,6 +136,7 @@ impl Router {
                 // PART-9: the others in the queue may not need the partition that this transaction waits for.
                 turn = None;
                 self.wait_to_retry(RETRY_DELAY, deadline).await;
+                results::wait(deadline).await;
             }
             if Instant::now() >= deadline {
                 return Err(error.into_api_error());
@@ -159,7 +164,7 @@ impl Driver<'_> {
             }
             self.check_disk_space(coordinator.partitions())?;
         }
-        let mut unanswered = None;
+        let (mut unanswered, mut held_bytes) = (None, 0);
         loop {
             let (delay, proposals) = match step {
                 Step::Propose { delay, proposals } => (delay, proposals),
@@ -178,7 +183,14 @@ impl Driver<'_> {
                 in_flight.push(async move { (proposal.group, self.propose(proposal).await) });
             }
             while let Some((group, result)) = in_flight.next().await {
-                let result = result.map_err(|command| unanswered.insert(command).failure);
+                let mut result = result.map_err(|command| unanswered.insert(command).failure);
+                if let Ok(Outcome::Held(held)) = &result {
+                    held_bytes += encoded_len(held);
+                    // BODY-3: a hold whose results do not fit in memory is treated as lost, and so released.
+                    if !results::cover_held(held_bytes) {
+                        result = Err(Failure::OutcomeUnknown);
+                    }
+                }
                 next = coordinator.on_result(group, result);
             }
             step = next.expect("each proposal has a result");

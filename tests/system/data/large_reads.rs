@@ -95,12 +95,17 @@ async fn body_3_a_burst_of_writes_gets_results_that_exceed_the_budget_and_each_i
     let node = &testbed.cluster.nodes[0];
     write_large_values(&db).await;
     // The node cannot know the size of these results in advance.
-    let body = r#"{"success":[{"put":{"key":"b","value":"1"}},{"range":{"prefix":"a","limit":1}}]}"#;
-    let txn = || call(node, Method::POST, "/v1/txn?encoding=utf8&timeout_ms=50000", &[], body.as_bytes());
-    for response in join_all((0..WRITES).map(|_| txn())).await {
+    let txn = async |key: String| {
+        let put = format!(r#"{{"put":{{"key":"{key}","value":"1"}}}}"#);
+        let body = format!(r#"{{"success":[{put},{{"range":{{"prefix":"a","limit":1}}}}]}}"#);
+        let response = call(node, Method::POST, "/v1/txn?encoding=utf8&timeout_ms=50000", &[], body.as_bytes()).await;
         assert!(response.status == 200 && response.body.len() >= VALUE_BYTES, "{}", response.status);
-    }
-    assert_eq!(db.get("b").await.unwrap().unwrap().version, WRITES as u64);
+        assert_eq!(db.get(&key).await.unwrap().unwrap().version, 1);
+    };
+    join_all((0..WRITES).map(|number| txn(format!("b{number}")))).await;
+    // These transactions span two partitions.
+    super::run_ok(node, &["partition", "split", "m"]);
+    join_all((0..WRITES).map(|number| txn(format!("y{number}")))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,7 +2,8 @@
 //!
 //! **Invariant.** BODY-3: a lack of memory delays the results of an applied transaction, but does not discard them.
 //! Results that do not fit are dropped while the write keeps its sequence number. It then waits for their memory, ahead
-//! of all reads, and is proposed again, so that its session returns the stored outcome (ONCE-1).
+//! of all reads, and is proposed again, so that its session returns the stored outcome (ONCE-1). A transaction
+//! across partitions gets its results before it commits, so it releases its holds and waits instead.
 
 use super::body::CHUNK_BYTES;
 use super::capacity::ResponseCapacity;
@@ -10,6 +11,7 @@ use super::turn::Charged;
 use crate::limits::byte_budget::ByteBudget;
 use crate::limits::memory::{ITEM_OVERHEAD_BYTES, with_encoding};
 use mareedb_api::{ApiError, ErrorCode};
+use mareedb_config::bounds::OUTCOME_BYTES_MAX;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Item, OpResult, TxnResult};
 use mareedb_planted::planted;
@@ -30,6 +32,21 @@ struct Claim {
     missed_bytes: Option<usize>,
     /// The revision of the transaction, once its results have been dropped.
     applied_at: Option<Revision>,
+    has_waited: bool,
+}
+
+impl Claim {
+    fn cover(&mut self, bytes: usize) -> bool {
+        if bytes <= CHUNK_BYTES || self.capacity.as_ref().is_some_and(|capacity| capacity.covers(bytes)) {
+            return true;
+        }
+        self.capacity = None;
+        if self.missed_bytes.is_none() {
+            self.capacity = ResponseCapacity::for_outcome(&self.budget, bytes);
+        }
+        self.missed_bytes = self.capacity.is_none().then_some(bytes);
+        self.capacity.is_some()
+    }
 }
 
 fn with_claim<T>(work: impl FnOnce(&mut Claim) -> T) -> Option<T> {
@@ -70,7 +87,8 @@ pub(crate) async fn charge<T>(
     reserved: Option<ResponseCapacity>,
     txn: Pin<&mut impl Future<Output = Result<T, ApiError>>>,
 ) -> Result<Charged<T>, ApiError> {
-    let claim = Claim { budget: budget.clone(), capacity: reserved, missed_bytes: None, applied_at: None };
+    let claim =
+        Claim { budget: budget.clone(), capacity: reserved, missed_bytes: None, applied_at: None, has_waited: false };
     let charged = async {
         let result = txn.await;
         let (capacity, applied_at) = with_claim(|claim| (claim.capacity.take(), claim.applied_at)).unwrap_or_default();
@@ -88,18 +106,25 @@ pub(crate) async fn charge<T>(
 pub(crate) fn cover(result: &TxnResult) -> bool {
     planted!(ResultsUncounted => return true);
     let covers = with_claim(|claim| {
-        let bytes = response_bytes(result);
-        if bytes <= CHUNK_BYTES || claim.capacity.as_ref().is_some_and(|capacity| capacity.covers(bytes)) {
-            return true;
+        let covers = claim.cover(response_bytes(result));
+        if !covers {
+            claim.applied_at = Some(result.revision);
         }
-        claim.capacity = None;
-        claim.capacity = ResponseCapacity::for_outcome(&claim.budget, bytes);
-        if claim.capacity.is_none() {
-            (claim.missed_bytes, claim.applied_at) = (Some(bytes), Some(result.revision));
-        }
-        claim.capacity.is_some()
+        covers
     });
     covers.unwrap_or(true)
+}
+
+/// Charges the outcomes that the holds of one attempt have returned so far, which have `bytes` in total. If this returns
+/// `false`, drop the last one, end the attempt and [`wait`].
+pub(crate) fn cover_held(bytes: usize) -> bool {
+    // The coordinator keeps at most the largest results of both branches.
+    with_claim(|claim| claim.cover(with_encoding(bytes.min(2 * OUTCOME_BYTES_MAX)))).unwrap_or(true)
+}
+
+/// Returns whether the last attempt has dropped results.
+pub(crate) fn has_missed() -> bool {
+    with_claim(|claim| claim.missed_bytes.is_some()).unwrap_or(false)
 }
 
 /// Gives up the capacity of this task's transaction.
@@ -110,10 +135,11 @@ pub(crate) fn release() {
 /// Waits until `deadline` for the memory of the results that the last attempt has dropped, if any.
 pub(crate) async fn wait(deadline: Instant) {
     let missed = with_claim(|claim| {
-        // PART-9: if the attempt to fetch the results has failed, their partition may be unavailable.
-        if claim.applied_at.is_some() {
+        // PART-9: if the attempt after a wait has failed, a partition may be unavailable.
+        if claim.has_waited {
             claim.capacity = None;
         }
+        claim.has_waited |= claim.missed_bytes.is_some();
         claim.missed_bytes.take().map(|bytes| (claim.budget.clone(), bytes))
     });
     let Some((budget, bytes)) = missed.flatten() else { return };

@@ -19,10 +19,24 @@ use std::os::fd::AsFd;
 use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 use tokio::sync::mpsc;
 
 fn send(pid: u32, signal: Signal) {
     kill(Pid::from_raw(pid.cast_signed()), signal).unwrap();
+}
+
+/// Suspends a process, and waits for each of its threads. One that has not stopped yet can still read from a pipe.
+fn suspend_all_threads(pid: u32) {
+    suspend(pid).unwrap();
+    let deadline = Instant::now() + TIMEOUT;
+    for task in std::fs::read_dir(format!("/proc/{pid}/task")).unwrap() {
+        let status = task.unwrap().path().join("status");
+        while std::fs::read_to_string(&status).is_ok_and(|status| !status.contains("State:\tT")) {
+            assert!(Instant::now() < deadline, "a thread of process {pid} has not stopped");
+            std::thread::yield_now();
+        }
+    }
 }
 
 /// Opens the standard input (0) or output (1) of the process that keeps the fence, which are pipes.
@@ -88,10 +102,10 @@ impl Import {
         let pid = self.child.id();
         let keeper =
             std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap().trim().parse().unwrap();
-        suspend(keeper).unwrap();
+        suspend_all_threads(keeper);
         send(pid, Signal::SIGUSR1);
         await_readable(&pipe(keeper, 0, false));
-        suspend(pid).unwrap();
+        suspend_all_threads(pid);
         send(keeper, Signal::SIGCONT);
         await_fence(real, true).await;
         keeper
@@ -101,7 +115,7 @@ impl Import {
     async fn hold_before_last_step(&self, real: &RealEtcd) -> u32 {
         let keeper = self.suspend_behind_fence(real).await;
         await_readable(&pipe(keeper, 1, false));
-        suspend(keeper).unwrap();
+        suspend_all_threads(keeper);
         send(self.child.id(), Signal::SIGCONT);
         await_readable(&pipe(keeper, 0, false));
         keeper
@@ -303,9 +317,9 @@ async fn at_most_one_side_accepts_writes_after_a_failure_in_the_last_step() {
     let protected = serving_etcd(test_cluster(1, "").protected_by(Protection::Users));
     let (Some(real), mut testbed) = tokio::join!(RealEtcd::start(), protected) else { return };
     let (url, node) = (real.url(), &mut testbed.cluster.nodes[0]);
-    let options = ["--etcd", &url, "--fence", "--max-pause", "60s", "--replace", "--yes"];
     require_password(&real);
-    let options = [&options[..], &["--etcd-user", "root"][..]].concat();
+    let command = ["--etcd", &url, "--etcd-user", "root", "--fence", "--replace", "--yes"];
+    let options = [&command[..], &["--max-pause", "60s"][..]].concat();
     let put = async |node: &Node| EtcdClient::new(node.etcd()).put("client", "has moved").await;
 
     // The import is killed just before its last step, so the keeper undoes the cut-over.
@@ -325,7 +339,17 @@ async fn at_most_one_side_accepts_writes_after_a_failure_in_the_last_step() {
     assert!(is_fenced(&real), "RESTORE-5: the cluster may have executed the last step");
     node.start().unwrap();
     poll_until(async || node.get_json("/v1/cluster").await).await;
-    let import = Import::start(node, &options).await;
+    let mut import = Import::start(node, &[&command[..], &["--max-pause", "8s"][..]].concat()).await;
+    assert!(!is_fenced(&real) && put(node).await.is_err());
+
+    // The last step exceeds the pause, so the import undoes it and keeps following.
+    let keeper = import.hold_before_last_step(&real).await;
+    kill_and_await_daemons(node);
+    send(keeper, Signal::SIGCONT);
+    import.await_reason("it took too long").await;
+    assert!(is_fenced(&real));
+    node.start().unwrap();
+    import.await_reason("the last step was undone").await;
     assert!(!is_fenced(&real) && put(node).await.is_err());
 
     // The import is killed after its last step. The test responds in place of the keeper, and takes away the command

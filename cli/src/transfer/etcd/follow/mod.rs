@@ -124,7 +124,11 @@ impl<'a> Session<'a> {
         let finished = finished.map_or(Err("it took too long".into()), |it| it.map_err(|error| error.to_string()));
         let outcome = match finished {
             Ok(revision) => Outcome::Complete(revision),
-            Err(_) => outcome::settle(&self.load.client, follower.id).await,
+            Err(cause) => {
+                let reason = format!("asking the cluster for the outcome, because the last step failed: {cause}");
+                self.report.enter(State::CuttingOver, Some(&reason));
+                outcome::settle(&self.load.client, follower.id).await
+            }
         };
         let (pause, source_revision) = (stopped_at.elapsed(), follower.revision());
         let result = match outcome {
@@ -134,9 +138,7 @@ impl<'a> Session<'a> {
                 }
                 follower.resume().await?;
                 self.requests.clear();
-                let cause = finished.err().unwrap_or_default();
-                let reason = format!("not cut over, so etcd still serves: the last step was undone: {cause}");
-                self.report.enter(State::Following, Some(&reason));
+                self.report.enter(State::Following, Some("not cut over: the last step was undone, so etcd serves"));
                 return Ok(None);
             }
             Outcome::Complete(revision) => Ok(Some(Summary { totals, revision, source_revision, pause })),

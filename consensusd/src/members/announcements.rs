@@ -181,7 +181,7 @@ mod tests {
         assert!(relocate(&before, NodeId(4), ADDR).is_err());
         let moving = relocate(&before, NodeId(2), "h:1").unwrap().unwrap();
         assert!(moving.next_addrs().eq(["h:1"]));
-        let record = Op::Put { key: "announced".into(), value: hex("01 01 02 03683a31 00").into() };
+        let record = Op::Put { key: "expected".into(), value: hex("01 01 02 03683a31 00").into() };
         assert!(moving.clone().change(&before).success.contains(&record));
         let mut moved = moving.clone();
         moved.nodes.get_mut(&NodeId(2)).unwrap().info.addr = ADDR.into();

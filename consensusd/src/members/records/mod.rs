@@ -21,7 +21,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-const ANNOUNCED: &str = "announced";
+/// Like every key that consensusd reads, this must not sort before [`POLICY_RECORD_KEY`].
+const ANNOUNCED: &str = "expected";
 const CLUSTER: &str = "cluster";
 const NODE: &str = "node/";
 const LICENCE: &str = "licence";
@@ -134,7 +135,7 @@ pub struct Metadata {
     pub zones: BTreeMap<NodeId, String>,
     /// The `recoveries` record: for each partition that is being recovered, the survivor and its lowest new term.
     pub recoveries: BTreeMap<GroupId, (ReplicaId, u64)>,
-    /// The `announced` record. An id without a member record is reserved for a node that has not been started.
+    /// The `expected` record. An id without a member record is reserved for a node that has not been started.
     pub announced: BTreeMap<NodeId, Announcement>,
 }
 

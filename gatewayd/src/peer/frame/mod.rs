@@ -159,7 +159,7 @@ pub struct RejectedPut {
     pub node: u64,
     /// The size of the request.
     pub bytes: u64,
-    /// The highest revision that the node had reported by then.
+    /// The revision of the key space at that time.
     pub revision: u64,
 }
 

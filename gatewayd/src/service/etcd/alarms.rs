@@ -5,7 +5,7 @@ use super::auth::finish_act;
 use super::{EtcdError, EtcdService};
 use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::peer::frame::{Call, RejectedPut};
-use crate::router::{RETRY_DELAY, WriteKind};
+use crate::router::{PartitionRef, RETRY_DELAY, WriteKind};
 use futures::future::join_all;
 use mareedb_api::etcd as pb;
 use mareedb_api::values::Power;
@@ -44,7 +44,11 @@ impl EtcdService {
     /// Raises the alarm on all members until a request of this size would fit.
     pub(crate) async fn on_put_rejected(&self, bytes: u64) {
         let Some(NodeId(node)) = self.router.view().and_then(|view| view.me.id) else { return };
-        let rejected = Some(RejectedPut { node, bytes, revision: self.reported.revision().0 });
+        // The data that left no space may have been written through another member.
+        let (etcd, deadline) = (PartitionRef::etcd(), Instant::now() + SHARE_TIMEOUT);
+        let status = self.router.status_of(&etcd, ReadConsistency::Linearizable, deadline).await;
+        let Revision(revision) = status.map_or_else(|_| self.reported.revision(), |status| status.revision);
+        let rejected = Some(RejectedPut { node, bytes, revision });
         let is_due = {
             let before = std::mem::replace(&mut *self.router.disk_space.rejected_put.lock(), rejected);
             let mut shared_at = self.alarm_shared_at.lock();
@@ -73,12 +77,19 @@ impl EtcdService {
 
     /// Returns the size of the local replica, or what the leader has reported if there is none.
     fn usage(&self, group: &GroupView) -> EtcdUsage {
-        self.router.disk_space.etcd_usage().unwrap_or_else(|| EtcdUsage {
-            revision: self.reported.revision().0,
-            data_bytes: group.partition.as_ref().and_then(|partition| partition.bytes).unwrap_or(0),
-            quota_bytes: self.router.config.etcd.quota_bytes,
-            ..EtcdUsage::default()
-        })
+        let quota_bytes = self.router.config.etcd.quota_bytes;
+        match self.router.disk_space.etcd_usage() {
+            // storaged may have published a new replica before it had its quota.
+            Some(usage) if usage.revision <= 1 && usage.quota_bytes == 0 => EtcdUsage { quota_bytes, ..usage },
+            Some(usage) => usage,
+            // The report has no revision, so it counts as current.
+            None => EtcdUsage {
+                revision: u64::MAX,
+                data_bytes: group.partition.as_ref().and_then(|partition| partition.bytes).unwrap_or(0),
+                quota_bytes,
+                ..EtcdUsage::default()
+            },
+        }
     }
 
     /// Returns the ids of the members that have the alarm: those whose disks block puts, the one that has rejected a

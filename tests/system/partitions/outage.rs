@@ -188,12 +188,12 @@ async fn transactions_that_wait_for_a_lost_partition_are_shown_and_finished_when
         writers.spawn(async move {
             for value in (0..u32::MAX).map(|value| value.to_string()) {
                 let txn = client.txn().put(format!("n{writer}"), value.clone()).put(format!("u{writer}"), value);
-                let _ = committed.send(txn.await.is_ok());
+                let _ = committed.send(txn.await.map(drop).map_err(|error| error.to_string()));
             }
         });
     }
     for _ in 0..4 * WRITERS {
-        assert_eq!(commits.recv().await, Some(true));
+        assert_eq!(commits.recv().await, Some(Ok(())));
     }
     nodes[3..].iter_mut().for_each(|node| node.kill9().unwrap());
     writers.shutdown().await;

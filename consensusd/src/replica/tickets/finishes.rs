@@ -51,23 +51,9 @@ impl Finishes {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
-    use super::super::ledger::tests::decision;
+mod tests {
+    use super::super::testing::{delivery, links};
     use super::*;
-
-    pub(in crate::replica) fn delivery(revisions: &[u64]) -> Delivery {
-        let last = Revision(revisions.last().copied().unwrap_or_default());
-        Delivery { decisions: revisions.iter().copied().map(decision).collect(), last }
-    }
-
-    /// Returns the predecessor and the revision of each command.
-    pub(in crate::replica) fn links(commands: &[Command]) -> Vec<(u64, u64)> {
-        let link = |command: &Command| match command {
-            Command::Finish { decision, after } => (after.0, decision.revision.0),
-            other => panic!("{other:?}"),
-        };
-        commands.iter().map(link).collect()
-    }
 
     #[test]
     fn a_decision_is_proposed_again_only_after_a_failure() {

@@ -131,19 +131,14 @@ impl Ledger {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
+    use super::super::testing::decision;
     use super::*;
-    use mareedb_ipc::wire::RandomId;
-    use mareedb_ipc::wire::stable::two_phase::{ROUND_COMMITS_MAX, TxnId, revision_in_round};
+    use mareedb_ipc::wire::stable::two_phase::{ROUND_COMMITS_MAX, revision_in_round};
 
     const A: GroupId = GroupId(1);
     const B: GroupId = GroupId(2);
     const NONE: Revision = Revision(0);
-
-    pub(in crate::replica) fn decision(revision: u64) -> Decision {
-        let id = TxnId(RandomId(revision.into()));
-        Decision { revision: Revision(revision), id, succeeded: true, writers: Vec::new(), result: None }
-    }
 
     fn take(ledger: &mut Ledger, above: Revision, time: Revision) -> Option<Revision> {
         let ticket = ledger.next_ticket(above, time)?;

@@ -13,6 +13,8 @@ pub(super) mod hold_timer;
 pub(super) mod issuer;
 mod ledger;
 pub(super) mod stamper;
+#[cfg(test)]
+mod testing;
 
 use super::Replica;
 use super::rounds::Rounds;

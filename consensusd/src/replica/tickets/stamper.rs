@@ -183,7 +183,7 @@ fn in_same_term<'a>(raft: &Raft, turn: Turn<'a>) -> Result<Turn<'a>, ConsensusEr
 
 #[cfg(test)]
 mod tests {
-    use super::super::finishes::tests::{delivery, links};
+    use super::super::testing::{delivery, links};
     use super::*;
     use futures::FutureExt;
     use mareedb_ipc::wire::storage::HoldStatus;

@@ -1,0 +1,25 @@
+//! Decisions for the unit tests.
+
+use crate::messages::ticket::Delivery;
+use mareedb_ipc::wire::stable::command::Command;
+use mareedb_ipc::wire::stable::two_phase::{Decision, TxnId};
+use mareedb_ipc::wire::{RandomId, Revision};
+
+pub(super) fn decision(revision: u64) -> Decision {
+    let id = TxnId(RandomId(revision.into()));
+    Decision { revision: Revision(revision), id, succeeded: true, writers: Vec::new(), result: None }
+}
+
+pub(super) fn delivery(revisions: &[u64]) -> Delivery {
+    let last = Revision(revisions.last().copied().unwrap_or_default());
+    Delivery { decisions: revisions.iter().copied().map(decision).collect(), last }
+}
+
+/// Returns the predecessor and the revision of each `Finish`.
+pub(super) fn links(commands: &[Command]) -> Vec<(u64, u64)> {
+    let link = |command: &Command| match command {
+        Command::Finish { decision, after } => (after.0, decision.revision.0),
+        other => panic!("{other:?}"),
+    };
+    commands.iter().map(link).collect()
+}

@@ -5,7 +5,7 @@
 //! check reschedules it instead.
 
 use super::batch::Batch;
-use super::two_phase::conflicts::{self, Blocked};
+use super::two_phase::conflicts;
 use super::txn::Abort;
 use super::write::{self, Cause};
 use super::{ApplyContext, bulk_delete, expiry_elsewhere, expiry_targets, shared_leases};
@@ -330,28 +330,11 @@ pub(super) fn revoke(batch: &mut Batch, id: u64) -> Result<OpResult, Abort> {
     if shared_leases::begin_ending(batch, id, &lease, Ending::RevokedBy(batch.user.clone()))? {
         return Ok(OpResult::Done);
     }
-    if let Some(blocked) = check_keys_of(batch, id)? {
+    if let Some(blocked) = conflicts::check_ending(batch, id)? {
         return Err(blocked.into());
     }
     let is_removed = remove_lease(batch, id, Lease { has_expired: Some(false), ..lease })?;
     Ok(OpResult::Expire { more: !is_removed })
-}
-
-/// TXN-2: checks the keys that the end of a lease would write first. A lease waits as a whole, so that a transaction
-/// which has read one of its keys commits before the lease ends.
-pub(super) fn check_keys_of(batch: &mut Batch, id: u64) -> Result<Option<Blocked>, StoreError> {
-    planted!(LeaseIgnoresHolds => return Ok(None));
-    if batch.state.holds.by_id.is_empty() {
-        return Ok(None);
-    }
-    let all = keys::leased(id, b"");
-    let attached = batch.range(all.clone(), after_prefix(&all), CHECKS_PER_ENTRY_MAX)?;
-    let mut written: Vec<Vec<u8>> = attached.into_iter().map(|(pair, _)| pair[all.len()..].to_vec()).collect();
-    expiry_targets::visit_sources(batch, id, |_, target| {
-        written.push(target.to_vec());
-        written.len() < 2 * CHECKS_PER_ENTRY_MAX
-    })?;
-    conflicts::check_write(batch, || Footprint::writing(written))
 }
 
 /// The result of an attempt to expire a key or a lease.
@@ -458,12 +441,11 @@ pub(super) fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Resu
                 }
                 let now_ms = batch.state.extension.clock_ms;
                 lease.check_ms = match progress {
-                    Progress::Held => now_ms.saturating_add(HELD_RETRY_MS),
                     Progress::Elsewhere => {
                         expiry_elsewhere::report_lease(batch, id)?;
                         now_ms.saturating_add(expiry_elsewhere::RETRY_MS)
                     }
-                    Progress::Done | Progress::Deferred => lease.check_ms.min(now_ms),
+                    Progress::Done | Progress::Deferred | Progress::Held => lease.check_ms.min(now_ms),
                 };
                 add_due(batch, lease.check_ms, Due::Lease(id));
                 batch.put(keys::lease(id), &lease)?;
@@ -552,7 +534,8 @@ fn check_lease(batch: &mut Batch, id: u64, history_bytes_max: Option<u64>) -> Re
     if lease.has_expired.is_none() && shared_leases::begin_ending(batch, id, &lease, Ending::Expired)? {
         return Ok(true);
     }
-    if check_keys_of(batch, id)?.is_some() {
+    // A lease that has ended stays due instead, so that its revocation waits for the remaining keys.
+    if lease.has_expired.is_none() && conflicts::check_ending(batch, id)?.is_some() {
         return check_again(batch, id, lease, retry_ms);
     }
     lease.has_expired.get_or_insert(true);

@@ -253,7 +253,7 @@ fn close(batch: &mut Batch, id: u64) -> Result<(), StoreError> {
 fn precede_end(batch: &mut Batch, ids: &[u64]) -> Result<Option<OpResult>, Abort> {
     let mut closed = Vec::new();
     for &id in ids {
-        if let Some(blocked) = expiry::check_keys_of(batch, id)? {
+        if let Some(blocked) = conflicts::check_ending(batch, id)? {
             return Err(blocked.into());
         }
         if batch.read::<Lease>(&keys::lease(id))?.is_some_and(|lease| lease.closed_at().is_some()) {

@@ -4,15 +4,18 @@
 //! a claim, which bars new holds of what it needs until it succeeds or the claim lapses.
 
 use crate::state::apply::batch::Batch;
+use crate::state::apply::expiry_targets;
 use crate::state::error::StoreError;
 use crate::state::keys;
 use crate::state::records::footprint::{Contended, Footprint, record_name};
 use crate::state::records::holds::{Claim, Holds, Wanted};
+use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{IdempotencyKey, Outcome};
 use mareedb_ipc::wire::stable::two_phase::{HOLD_MS, Hold};
 use mareedb_planted::planted;
+use std::ops::Bound;
 use std::sync::Arc;
 
 /// The lifetime of a claim on keys or a lease, in milliseconds of revisions. Senders repeat a command sooner than that.
@@ -25,6 +28,9 @@ const CLAIMS_MAX: usize = 64;
 const HOLDS_MAX: usize = if cfg!(test) { 8 } else { 1_024 };
 /// The total size of a partition's holds from which it accepts no further one.
 const HELD_BYTES_MAX: usize = 32 << 20;
+
+/// The number of a lease's keys, and of their targets, that are compared with the holds one by one.
+const LEASE_KEYS_MAX: usize = if cfg!(test) { 2 } else { 4_096 };
 
 /// The rejection of a command that has to wait. It names the first contended key, or is empty.
 pub(in crate::state::apply) struct Blocked(Bytes);
@@ -121,6 +127,31 @@ pub(in crate::state::apply) fn check_closing(batch: &mut Batch, leases: &[u64]) 
     }
     claim(batch, held)?;
     Ok(Some(Blocked(Bytes::new())))
+}
+
+/// Checks the keys that the end of a lease writes. A lease waits as a whole, so that a transaction which has read one
+/// of its keys commits before it ends.
+pub(in crate::state::apply) fn check_ending(batch: &mut Batch, lease: u64) -> Result<Option<Blocked>, StoreError> {
+    planted!(LeaseIgnoresHolds => return Ok(None));
+    if batch.state.holds.by_id.is_empty() {
+        return Ok(None);
+    }
+    let all = keys::leased(lease, b"");
+    let mut attached = batch.range(all.clone(), after_prefix(&all), LEASE_KEYS_MAX)?;
+    if attached.len() == LEASE_KEYS_MAX {
+        // The lease may have millions of keys, so search it for the held ones instead.
+        for (start, end) in batch.state.holds.others(None).flat_map(|hold| &hold.footprint.used.0) {
+            let to = if end.is_empty() { after_prefix(&all) } else { Bound::Excluded(keys::leased(lease, end)) };
+            attached.extend(batch.range(keys::leased(lease, start), to, 1)?);
+        }
+    }
+    let mut written: Vec<Vec<u8>> = attached.into_iter().map(|(pair, _)| pair[all.len()..].to_vec()).collect();
+    let count_max = written.len() + LEASE_KEYS_MAX;
+    expiry_targets::visit_sources(batch, lease, |_, target| {
+        written.push(target.to_vec());
+        written.len() < count_max
+    })?;
+    check_write(batch, || Footprint::writing(written))
 }
 
 /// Checks a command that needs a partition without holds.

@@ -19,7 +19,7 @@ use mareedb_planted::planted;
 use std::sync::Arc;
 
 /// A hold is stored in pairs of at most this size, because a snapshot cannot divide a pair between two messages.
-const CHUNK_BYTES: usize = if cfg!(test) { 64 } else { 256 << 10 };
+const CHUNK_BYTES: usize = if cfg!(test) { 16 } else { 256 << 10 };
 
 /// Stores a hold, in place of any earlier one of its transaction.
 fn store(batch: &mut Batch, id: TxnId, record: HoldRecord) -> Result<(), StoreError> {

@@ -1,7 +1,9 @@
 //! Tests how expiry and leases wait for holds, and how keys expire whose `on_expiry` put writes another partition.
 
 use super::*;
-use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
+use mareedb_ipc::wire::stable::local_query::{
+    ChangeTypeFilter, ChangesQuery, Detail, Filter, LocalQueryKind, LocalQueryResponse, Position,
+};
 use mareedb_ipc::wire::stable::shared_lease::LeaseStep;
 
 const TTL: KeyLifetime = KeyLifetime::Ttl(1_000);
@@ -55,7 +57,7 @@ fn txn_2_a_lease_ends_only_after_the_parts_that_use_it_or_its_keys() {
     for reads_key in [false, true] {
         let mut node = split_node();
         let lease = node.grant();
-        assert!(node.attach("a", lease, None) && node.attach("lock", lease, None));
+        assert!(["a", "c", "lock"].into_iter().all(|key| node.attach(key, lease, None)));
         node.hold(
             PARENT,
             part(1, if reads_key { get("lock") } else { expiring("b", KeyLifetime::Lease(lease), None) }),
@@ -130,10 +132,13 @@ fn a_key_with_a_target_elsewhere_is_reported_until_a_transaction_has_expired_it(
     node.expire_by_transaction(CHILD, "n");
     node.write(CHILD, put("o", "no longer expires"));
     assert_eq!(reported(node.expire_in(CHILD, 500)), ["p"]);
+    let after = Position::after(node.store.hold_status(CHILD).clock);
     node.expire_by_transaction(CHILD, "p");
     assert_eq!([b"x", b"y"].map(|space| node.pairs(CHILD, space)), [0; 2]);
-    let versions = node.query(CHILD, LocalQueryKind::Versions { key: "p".into(), before: PENDING, limit: 1 });
-    assert!(matches!(&versions, LocalQueryResponse::Versions(changes, _) if changes[0].kind.is_expiry), "{versions:?}");
+    let filter = Filter::new(vec![("m".into(), Bytes::new())], Some(ChangeTypeFilter::Expired));
+    let expired = ChangesQuery { after, until: PENDING, filter, detail: Detail::Index, target_bytes: 1_000 };
+    let expired = node.query(CHILD, LocalQueryKind::Changes(expired));
+    assert!(matches!(&expired, LocalQueryResponse::Changes(page) if page.changes.len() == 1), "{expired:?}");
     node.assert_consistent();
 }
 

@@ -410,15 +410,18 @@ fn check(router: &Router, group: GroupId, command: &Bytes) -> Result<Option<Writ
         // retryable because this node may be about to learn of the chain.
         Ok(Command::Seal) if !router.has_chain(group) => Err(ConsensusError::NotReady),
         Ok(Command::Seal) => Ok(None),
+        Ok(Command::OpenSession { .. }) => Ok(None),
+        Ok(Command::Commit(commit)) if group.is_meta() => Ok(Some(commit.origin.into())),
         _ if group.is_meta() => {
-            let reason = "only the meta group's leader may write to it";
+            let reason = "only the meta group's leader may change the metadata";
             Err(ConsensusError::Rejected(reason.into()))
         }
         // Every replica applies the log, so admit only commands that decode and that gateways are meant to send.
         Ok(Command::Write { origin, .. } | Command::WriteBy { origin, .. } | Command::WriteAfter { origin, .. }) => {
             Ok(Some(origin.into()))
         }
-        Ok(Command::OpenSession { .. } | Command::Advance { .. }) => Ok(None),
+        Ok(Command::Hold(hold)) => Ok(Some(hold.origin.into())),
+        Ok(Command::Release { .. } | Command::Advance { .. }) => Ok(None),
         Ok(_) => Err(ConsensusError::Rejected("gateways may not send this command".into())),
         Err(error) => Err(ConsensusError::Rejected(error.to_string())),
     }
@@ -436,7 +439,8 @@ mod tests {
     use mareedb_ipc::wire::stable::command::{Item, encode_command};
     use mareedb_ipc::wire::stable::forwarded::{Query, ReadRequest, ReadResponse};
     use mareedb_ipc::wire::stable::local_query::LocalQueryResponse;
-    use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, Revision};
+    use mareedb_ipc::wire::stable::two_phase::{Decision, TxnId};
+    use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, RandomId, Revision};
     use std::pin::pin;
     use std::task::Poll;
 
@@ -523,6 +527,18 @@ mod tests {
         assert!(is_accepted(META_GROUP, Command::Seal));
         assert!(!is_accepted(FIRST_DATA_GROUP, Command::Seal));
         assert!(!is_accepted(META_GROUP, Command::Tick));
+    }
+
+    #[test]
+    fn a_gateway_may_release_a_hold_but_not_decide_or_finish_a_transaction() {
+        let (node, id) = (TestNode::new(Config::default()), TxnId(RandomId(1)));
+        let decision = Decision { revision: Revision(1), id, succeeded: true, writers: Vec::new(), result: None };
+        let accepted = |command: Command| {
+            [META_GROUP, FIRST_DATA_GROUP].map(|group| check(&node.router, group, &encode_command(&command)).is_ok())
+        };
+        assert_eq!(accepted(Command::Release { id }), [false, true]);
+        assert_eq!(accepted(Command::Round(Box::default())), [false, false]);
+        assert_eq!(accepted(Command::Finish { decision: Box::new(decision), after: Revision(0) }), [false, false]);
     }
 
     #[tokio::test]

@@ -56,7 +56,8 @@ impl KvService {
         let mut turn = self.router.turn(request.timeout_ms)?;
         // `Turn::read` would copy the large future of each get.
         loop {
-            let response = self.get_until(caller, &request, turn.deadline()).await?;
+            let deadline = turn.deadline();
+            let response = turn.attempt(pin!(self.get_until(caller, &request, deadline))).await?;
             if turn.cover(response.encoded_len()) {
                 return Ok(turn.finish(response));
             }

@@ -309,13 +309,16 @@ mod tests {
     fn a_table_keeps_a_small_part_of_its_keys_in_memory_and_does_not_shrink_to_a_small_table() {
         let dir = tempfile::tempdir().unwrap();
         let engine = Engine::open(dir.path(), Arc::new(lsm_tree::Cache::with_capacity_bytes(1 << 20))).unwrap();
-        for (key_bytes, total) in [(256, 2 << 20), (1_000, 2 << 20), (5_000, 4 << 20), (32_000, 16 << 20)] {
+        for (key_bytes, total) in
+            [(128_usize, 1_usize << 20), (256, 2 << 20), (1_000, 2 << 20), (5_000, 4 << 20), (32_000, 16 << 20)]
+        {
             let key = |number: usize| [&vec![b'd'; key_bytes - 8][..], &number.to_be_bytes()].concat();
-            let entries = (0..total / key_bytes).map(|it| entry(key(it).into(), Some("v".into()), 1));
-            let [table] = &tables(&engine, entries, u64::MAX)[..] else { panic!("the keys should share a table") };
+            let entries = (0..total / key_bytes).map(|it| entry(key(it).into(), Some("".into()), 1));
+            let table_bytes = total as u64 / 2;
+            let table = tables(&engine, entries, table_bytes).remove(0);
             let (in_memory, on_disk) = (table.pinned_block_index_size(), table.metadata.file_size);
             assert!(in_memory < total / 100, "{in_memory} bytes for keys of {key_bytes}");
-            assert!(on_disk > total as u64 / 8, "{on_disk} bytes for keys of {key_bytes}");
+            assert!(on_disk > table_bytes / 8, "{on_disk} bytes for keys of {key_bytes}");
         }
     }
 

@@ -21,6 +21,9 @@ const OPEN_MAX: usize = 512;
 /// The size of a block, and of an index partition, that ends with a key of up to [`SHORT_KEY_BYTES`].
 const BLOCK_BYTES: u32 = 4 << 10;
 const SHORT_KEY_BYTES: u32 = 256;
+/// A longer key counts half towards a table's size. If such keys share a prefix, they take about a tenth of their size
+/// on disk, and a full table could otherwise count as small.
+const COMPRESSIBLE_KEY_BYTES: usize = 96;
 /// The length from which a key is wide. It starts a table whose index is always partitioned.
 const WIDE_KEY_BYTES: usize = 32 << 10;
 const WIDE_BLOCK_BYTES: u32 = 1 << 20;
@@ -226,7 +229,8 @@ impl Filling {
         let (bytes, is_wide) = (pair_bytes(&key.user_key, value), key.user_key.len() >= WIDE_KEY_BYTES);
         let fits =
             self.bytes < self.bytes_max && if self.is_wide { self.narrow_bytes < NARROW_BYTES_MAX } else { !is_wide };
-        self.bytes += bytes;
+        let is_compressible = !self.is_wide && key.user_key.len() > COMPRESSIBLE_KEY_BYTES;
+        self.bytes += bytes - if is_compressible { key.user_key.len() as u64 / 2 } else { 0 };
         self.narrow_bytes += if is_wide { 0 } else { bytes };
         fits
     }

@@ -293,6 +293,7 @@ faults! {
     DropAcknowledgedEarly,
     EmptyEtcdServed,
     LatestDeadlineUsed,
+    LastStepNotStopped,
     LeasesEndWhileDisabled,
     LogUnlisted,
     LostIdsReused,

@@ -226,9 +226,11 @@ async fn a_replacement_fills_the_partitions_that_the_cluster_has() {
     let (file, etcd) = (path.to_str().unwrap(), EtcdClient::new(new.etcd()));
     run_ok(old, &["partition", "split", "m"]);
     let lease = saved.lease(Duration::from_secs(600)).await.unwrap();
-    for key in ["a", "h", "n", "z"] {
+    for key in ["h", "n", "z"] {
         saved.put(key, "saved").lease(&lease).await.unwrap();
     }
+    // The cluster will have a boundary between this key and its target.
+    saved.put("a", "saved").lease(&lease).on_expiry("i", None).await.unwrap();
     let once = saved.put("y", "saved").idempotency_key("order 17").await.unwrap();
     EtcdClient::new(old.etcd()).put("etcd", "saved").await.unwrap();
     run_ok(old, &["backup", file]);
@@ -257,12 +259,12 @@ async fn a_replacement_fills_the_partitions_that_the_cluster_has() {
         assert!(db.put("y", "new").await.unwrap() > before);
     }
     db.keep_alive(lease.id()).await.unwrap().revoke().await.unwrap();
-    assert_eq!(keys().await, [(bytes("y"), bytes("new"))]);
+    assert_eq!(keys().await, [(bytes("i"), bytes("saved")), (bytes("y"), bytes("new"))]);
 
     etcd.put("etcd", "later").await.unwrap();
     run_ok(new, &["import", "--etcd", &old.etcd().to_string(), "--space", "etcd", "--replace", "--yes"]);
     assert_eq!(etcd.get("etcd").await.unwrap().unwrap().value, "saved");
-    assert_eq!(keys().await.len(), 1);
+    assert_eq!(keys().await.len(), 2);
 }
 
 /// Checks that etcd clients are told to wait, whatever they ask for.

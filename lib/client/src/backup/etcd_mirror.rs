@@ -4,6 +4,7 @@ use super::etcd_import::BATCH_BYTES;
 use super::upload::Upload;
 use crate::{Client, Error, ErrorCode, v1};
 use bytes::Bytes;
+use mareedb_planted::planted;
 use prost::Message;
 use v1::etcd_update::Change;
 use v1::restore_request::Target;
@@ -59,7 +60,8 @@ impl Client {
     pub async fn stop_etcd_mirror(&self, id: u128) -> Result<MirrorState, Error> {
         let mut upload = self.mirror_upload(id);
         // No lease has the id 0.
-        let no_change = [v1::EtcdUpdate { change: Some(Change::DeleteLease(0)) }];
+        let no_change = &[v1::EtcdUpdate { change: Some(Change::DeleteLease(0)) }][..];
+        planted!(LastStepNotStopped => let no_change = &no_change[..0]);
         let mut is_rejected = false;
         loop {
             match upload.rejoin().await {
@@ -68,7 +70,7 @@ impl Client {
                 Err(error) if error.code() != Some(ErrorCode::PreconditionFailed) => return Err(error),
                 _ => return Ok(MirrorState::Missing),
             }
-            match upload.update(&no_change).await {
+            match upload.update(no_change).await {
                 Ok(_) => return Ok(MirrorState::Unfinished),
                 // The last step may have come first.
                 Err(error) if error.code() == Some(ErrorCode::BadRequest) => is_rejected = true,

@@ -111,9 +111,13 @@ impl Rest {
         Rest { scan: self.scan.clone(), sorter: self.sorter.as_ref().map(Sorter::restarted), ..*self }
     }
 
-    /// Determines the next keys if the list is sorted.
+    /// Determines the next keys if the list is sorted, and otherwise waits for the memory of a long position. ETCD-21:
+    /// both come from one pool, so a list must never hold one while it waits for the other.
     async fn sort(&mut self, snapshot: &mut Snapshot) -> Result<(), EtcdError> {
-        let Some(sorter) = &mut self.sorter else { return Ok(()) };
+        let Some(sorter) = &mut self.sorter else {
+            self.scan.wait_for_position(snapshot).await;
+            return Ok(());
+        };
         sorter.fill(snapshot, self.scan.clone(), self.filter, self.left).await
     }
 
@@ -275,7 +279,6 @@ impl List {
             match &mut self.tail {
                 Some(Tail::Unread(rest)) if rest.left > 0 => {
                     // ETCD-21: the order of these waits matters.
-                    rest.scan.wait_for_position(snapshot).await;
                     rest.sort(snapshot).await?;
                     let frame = snapshot.router.streams.frame(recipient).await;
                     let Batch { items, charge: page, .. } = rest.read(snapshot).await?;

@@ -174,7 +174,7 @@ impl Router {
 
     /// TXN-6: makes the partitions of these ranges apply all acknowledged transactions, for a query that ignores holds.
     /// Without the meta group it does nothing, so that the query is still served.
-    pub(super) async fn finish_transactions(
+    pub(crate) async fn finish_transactions(
         &self,
         ranges: &[(Bytes, Bytes)],
         deadline: Instant,

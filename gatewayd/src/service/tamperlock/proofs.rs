@@ -2,7 +2,7 @@
 
 use super::{formed_view, group_of, signed_notes};
 use crate::auth::{Caller, ReadConsistency, Requirement};
-use crate::router::{PartitionRef, Router, TicketTime};
+use crate::router::{PartitionRef, Router};
 use bytes::{BufMut, Bytes};
 use mareedb_api::keys::next_key;
 use mareedb_api::values::Power;
@@ -10,8 +10,8 @@ use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::stable::tamperlock::Hash;
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainQuery, ChainQueryResponse, ChainReply};
-use mareedb_ipc::wire::view::GroupView;
-use mareedb_ipc::wire::{ETCD_GROUP, GroupId, META_GROUP, Revision};
+use mareedb_ipc::wire::view::{ClusterView, GroupView};
+use mareedb_ipc::wire::{ETCD_GROUP, GroupId, Revision};
 use mareedb_trust::leaf::LEAF_BYTES;
 use mareedb_trust::tiles::{HEIGHT, WIDTH};
 use tokio::time::Instant;
@@ -23,11 +23,12 @@ pub(crate) async fn checkpoint(
     request: v1::CheckpointRequest,
 ) -> Result<v1::Checkpoint, ApiError> {
     let deadline = router.deadline(request.timeout_ms)?;
-    let group = group_of(&*formed_view(router)?, request.group)?;
+    let view = formed_view(router)?;
+    let group = group_of(&view, request.group)?;
     router.allow_chain(caller, group, deadline).await?;
-    // Without the meta group, the partition cannot apply any further transaction anyway.
-    if !router.is_down(META_GROUP) {
-        finish_transactions(router, |partition| partition.id == group, deadline).await?;
+    if router.uses_tickets() {
+        let ranges = ranges_of(&view, |partition| partition.id == group);
+        router.finish_transactions(&ranges, deadline).await?;
     }
     let ChainReply::Checkpoint(signed) = router.request_checkpoint(group, deadline).await? else {
         return Err(unexpected());
@@ -57,36 +58,24 @@ pub(crate) async fn receipt(
     }
     let deadline = router.deadline(request.timeout_ms)?;
     match find_receipt(router, caller, &request, deadline).await {
+        // The write may be part of a transaction that its partition has yet to apply.
         Err(error) if error.code == ErrorCode::NotFound && router.uses_tickets() => {
             let may_have_write = |partition: &GroupView| match request.group {
                 Some(group) => group == u64::from(partition.id.0),
                 None => request.key.is_empty() || partition.range.contains(&request.key),
             };
-            finish_transactions(router, may_have_write, deadline).await?;
+            let ranges = ranges_of(&*formed_view(router)?, may_have_write);
+            router.finish_transactions(&ranges, deadline).await?;
             find_receipt(router, caller, &request, deadline).await
         }
         result => result,
     }
 }
 
-/// Makes the selected partitions apply their parts of all acknowledged transactions (ADR 70).
-async fn finish_transactions(
-    router: &Router,
-    is_selected: impl Fn(&GroupView) -> bool,
-    deadline: Instant,
-) -> Result<(), ApiError> {
-    let view = formed_view(router)?;
-    let mut ranges = Vec::new();
-    for partition in view.partitions() {
-        if is_selected(partition) {
-            ranges.push((partition.range.start.clone(), partition.range.end.clone()));
-        }
-    }
-    if ranges.is_empty() || !router.uses_tickets() {
-        return Ok(());
-    }
-    let ticket = router.take_ticket(TicketTime::Any, deadline).await?;
-    router.advance_all(&ranges, ticket, deadline).await
+/// Returns the key ranges of the selected partitions.
+fn ranges_of(view: &ClusterView, is_selected: impl Fn(&GroupView) -> bool) -> Vec<(Bytes, Bytes)> {
+    let selected = view.partitions().iter().filter(|partition| is_selected(partition));
+    selected.map(|partition| (partition.range.start.clone(), partition.range.end.clone())).collect()
 }
 
 async fn find_receipt(

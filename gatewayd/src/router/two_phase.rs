@@ -233,15 +233,15 @@ impl Driver<'_> {
                 }
                 let (request, command) = state.request().expect("the command has been numbered");
                 let outcome = router.propose(Some(&self.trace), group, command.clone(), connected_at, until).await?;
-                Ok::<_, AttemptError>((request.origin.session, outcome))
+                router.sessions.on_outcome(group, request.origin.session, &outcome);
+                Ok::<_, AttemptError>(outcome)
             };
             let result = timeout_at(until, attempt).await;
             let (attempt, error) = match result.unwrap_or_else(|_| Err(interrupted(&state))) {
-                Ok((session, Outcome::SessionUnknown)) => {
-                    router.sessions.on_unknown(group, session);
+                Ok(Outcome::SessionUnknown) => {
                     (Attempt::SessionUnknown, not_ready("the gateway's session had expired"))
                 }
-                Ok((_, outcome)) => return Ok(outcome),
+                Ok(outcome) => return Ok(outcome),
                 Err(error) => classify(error),
             };
             state = match state.after(attempt) {

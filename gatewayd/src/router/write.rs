@@ -245,16 +245,10 @@ impl Router {
                     return Ok(result);
                 }
                 Ok((group, session, outcome)) => {
-                    // A copy of this machine has continued the session with higher numbers (ADR 75).
-                    if outcome == Outcome::BelowLowWater {
-                        self.sessions.on_unknown(group, session);
-                    }
+                    self.sessions.on_outcome(group, session, &outcome);
                     let attempt = Attempt::of_outcome(&outcome, needs_level).ok_or_else(|| outcome_error(outcome))?;
                     let reason = match attempt {
-                        Attempt::SessionUnknown => {
-                            self.sessions.on_unknown(group, session);
-                            "the gateway's session had expired"
-                        }
+                        Attempt::SessionUnknown => "the gateway's session had expired",
                         Attempt::WrongPartition => {
                             rejected_by = Some(group);
                             "the key's partition accepts no writes until its split is complete"

@@ -7,7 +7,7 @@
 //! further commit (ADR 75).
 
 use crate::status_page::{Cell, StatusPageWriter};
-use crate::wire::stable::command::SessionRef;
+use crate::wire::stable::command::{Outcome, SessionRef};
 use crate::wire::{GroupId, NodeId, RandomId};
 use mareedb_planted::planted;
 use parking_lot::Mutex;
@@ -162,6 +162,14 @@ impl Sessions {
         }
     }
 
+    /// Replaces a session if the outcome of an open request shows that it is no longer usable.
+    pub fn on_outcome(&self, group: GroupId, id: RandomId, outcome: &Outcome) {
+        // The low-water mark passes an open request only if a copy of this machine has continued the session.
+        if matches!(outcome, Outcome::SessionUnknown | Outcome::BelowLowWater) {
+            self.on_unknown(group, id);
+        }
+    }
+
     /// Replaces a session that the group does not know, unless it has already been replaced.
     pub fn on_unknown(&self, group: GroupId, id: RandomId) {
         if let Some(session) = self.groups.lock().get_mut(&group)
@@ -249,6 +257,17 @@ mod tests {
         sessions.groups.lock().get_mut(&FIRST_DATA_GROUP).unwrap().last = RUN_NUMBERS - 1;
         let next = || sessions.start_request_if_open(FIRST_DATA_GROUP).map(|request| request.origin.sequence);
         assert_eq!([next(), next()], [Some(RUN_NUMBERS), None]);
+    }
+
+    #[test]
+    fn a_session_whose_mark_has_passed_an_open_request_is_replaced() {
+        let sessions = Sessions::new();
+        let id = sessions.session_to_open(FIRST_DATA_GROUP).unwrap();
+        sessions.on_opened(FIRST_DATA_GROUP, id);
+        sessions.on_outcome(FIRST_DATA_GROUP, id, &Outcome::QuotaExceeded);
+        assert_eq!(sessions.session_to_open(FIRST_DATA_GROUP), None);
+        sessions.on_outcome(FIRST_DATA_GROUP, id, &Outcome::BelowLowWater);
+        assert!(sessions.session_to_open(FIRST_DATA_GROUP).is_some_and(|next| next != id));
     }
 
     #[test]

@@ -54,8 +54,9 @@ pub(crate) struct HeldWrite {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Claim {
     pub(crate) wanted: Wanted,
-    /// The claim lapses when the clock passes this revision.
-    pub(crate) until: Revision,
+    /// The claim lapses after this logged time. Revisions would not do, because they crawl while they are ahead of the
+    /// wall clock, as after a restore.
+    pub(crate) until_ms: u64,
 }
 
 /// What a blocked command needs.

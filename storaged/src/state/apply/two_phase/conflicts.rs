@@ -11,14 +11,13 @@ use crate::state::records::footprint::{Contended, Footprint, record_name};
 use crate::state::records::holds::{Claim, Holds, Wanted};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
-use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{IdempotencyKey, Outcome};
 use mareedb_ipc::wire::stable::two_phase::{HOLD_MS, Hold};
 use mareedb_planted::planted;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The lifetime of a claim on keys or a lease, in milliseconds of revisions. Senders repeat a command sooner than that.
+/// The lifetime of a claim on keys or a lease, in logged time. Senders repeat a command sooner than that.
 const CLAIM_MS: u64 = 100;
 /// The lifetime of a claim on the whole partition. It outlasts the holds, because a leader repeats a split less often.
 const PARTITION_CLAIM_MS: u64 = HOLD_MS * 3 / 2;
@@ -67,11 +66,10 @@ fn claim(batch: &mut Batch, all: impl IntoIterator<Item = Wanted>) -> Result<(),
     let mut claims = batch.state.holds.claims.clone();
     for wanted in all {
         let is_partition = matches!(wanted, Wanted::Partition | Wanted::MissedSplit);
-        let lifetime = Revision::from_unix_ms(if is_partition { PARTITION_CLAIM_MS } else { CLAIM_MS });
-        let until = Revision(batch.state.clock.0.saturating_add(lifetime.0));
+        let until_ms = batch.state.logged_ms.saturating_add(if is_partition { PARTITION_CLAIM_MS } else { CLAIM_MS });
         claims.retain(|claim| claim.wanted != wanted);
         if is_partition || claims.len() < CLAIMS_MAX {
-            claims.push(Claim { wanted, until });
+            claims.push(Claim { wanted, until_ms });
         }
     }
     store_claims(batch, claims)

@@ -44,7 +44,7 @@ pub(super) fn release(batch: &mut Batch, id: TxnId) -> Result<Option<Arc<HoldRec
     Ok(Some(record))
 }
 
-/// Drops the holds and claims that the clock has passed.
+/// Drops the claims that have lapsed, and the holds whose deadline the clock has passed.
 ///
 /// TXN-3: a transaction commits at or below its deadline, and revisions are applied in order, so such a hold would have
 /// been finished by now if it had committed.
@@ -52,8 +52,8 @@ pub(super) fn expire(batch: &mut Batch) -> Result<(), StoreError> {
     if batch.state.holds.is_idle() {
         return Ok(());
     }
-    let now = batch.state.clock;
-    conflicts::drop_claims(batch, |claim| claim.until < now)?;
+    let (now, now_ms) = (batch.state.clock, batch.state.logged_ms);
+    conflicts::drop_claims(batch, |claim| claim.until_ms < now_ms)?;
     planted!(HoldNeverExpires => return Ok(()));
     let expired = batch.state.holds.records().filter(|(_, hold)| hold.deadline < now);
     for id in expired.map(|(id, _)| id).collect::<Vec<_>>() {

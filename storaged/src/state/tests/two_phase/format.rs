@@ -27,7 +27,7 @@ fn hold_and_claim_encodings_are_stable() {
     assert_eq!(encode(&record), hex(&format!("05 {footprint} {effects} 06 0175 01 01 0169 07 00")));
     let wanted =
         [Wanted::Keys(span()), Wanted::KeysForPart(span()), Wanted::Lease(3), Wanted::Partition, Wanted::MissedSplit];
-    let claims = Vec::from(wanted.map(|wanted| Claim { wanted, until: Revision(9) }));
+    let claims = Vec::from(wanted.map(|wanted| Claim { wanted, until_ms: 9 }));
     assert_eq!(encode(&claims), hex("05 00 0161 0162 09 01 0161 0162 09 02 03 09 03 09 04 09"));
 }
 

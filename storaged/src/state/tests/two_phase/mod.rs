@@ -113,9 +113,4 @@ impl Node {
         assert_eq!(self.finish(group, &decision), Outcome::Ticked);
         decision.revision
     }
-
-    /// Moves the tickets ahead, but not the expiry clock.
-    fn skip_revisions(&mut self, ms: u64) {
-        self.last_ticket.0 += Revision::from_unix_ms(ms).0;
-    }
 }

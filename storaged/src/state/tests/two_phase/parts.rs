@@ -134,7 +134,7 @@ fn txn_3_a_hold_is_dropped_when_the_clock_passes_its_deadline() {
     let at_deadline = Decision { revision: deadline, ..node.decide(1) };
     node.finish(CHILD, &at_deadline);
     assert_eq!((node.get("x"), node.store.hold_status(CHILD).count), (Some("v".into()), 1));
-    node.skip_revisions(1_000);
+    node.last_ticket.0 += Revision::from_unix_ms(1_000).0;
     node.propose(CHILD, &Command::Tick);
     assert_eq!((node.store.hold_status(CHILD).count, node.pairs(CHILD, b"p")), (0, 0), "TXN-3");
 }

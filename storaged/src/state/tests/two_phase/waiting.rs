@@ -100,7 +100,7 @@ fn txn_2_overlapping_readers_do_not_starve_a_writer() {
 
     // The claim of a writer that has given up lapses.
     assert!(is_blocked(&node.try_write(CHILD, put("x", "v"))));
-    node.skip_revisions(101);
+    node.elapsed_ms = 101;
     node.hold(CHILD, part(5, get("x")));
     node.assert_consistent();
 }

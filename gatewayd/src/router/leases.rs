@@ -18,6 +18,7 @@ use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_planted::planted;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
 
 /// Maximum number of a revoked lease's items to list in the audit log.
@@ -110,7 +111,7 @@ impl Router {
         let forbidden = self
             .lease_items(
                 lease,
-                |keys| !grant.can_write(keys),
+                |partition| !grant.can_write(self.reach_of_expiry(partition)),
                 |item| is_forbidden(item, &grant, &owner, usage),
                 1,
                 fresh,
@@ -195,17 +196,24 @@ impl Router {
         let is_audited = |key: &&Bytes| self.is_audited(Keys::One(key));
         let has_audited = |item: &Item| keys_changed_on_expiry(item).any(|key| is_audited(&key));
         let (limit, fresh) = (AUDITED_ITEMS_MAX, ReadConsistency::Linearizable);
+        let has_skipped = AtomicBool::new(false);
+        let matters = |partition: &PartitionRef| {
+            let has_audited_keys = self.is_audited(Keys::Range(&partition.range.start, &partition.range.end));
+            // PART-9: if only its `on_expiry` puts could be audited, a partition's outage does not stop the revocation.
+            let is_skipped = !has_audited_keys && self.allows_spanning() && self.is_down(partition.group);
+            has_skipped.fetch_or(is_skipped, Ordering::Relaxed);
+            !is_skipped && self.is_audited(self.reach_of_expiry(partition))
+        };
         let items = match space {
-            Space::Native => {
-                self.lease_items(lease, |keys| self.is_audited(keys), has_audited, limit, fresh, || deadline).await?
-            }
+            Space::Native => self.lease_items(lease, matters, has_audited, limit, fresh, || deadline).await?,
             Space::Etcd => {
                 self.lease_items_in(PartitionRef::etcd(), lease, has_audited, limit, fresh, || deadline).await?
             }
         };
         let keys =
             items.iter().flat_map(keys_changed_on_expiry).filter(is_audited).map(|key| Keys::One(key).to_string());
-        let more = (items.len() >= AUDITED_ITEMS_MAX).then(|| format!("any further keys of the lease {lease}"));
+        let is_partial = items.len() >= AUDITED_ITEMS_MAX || has_skipped.into_inner();
+        let more = is_partial.then(|| format!("any further keys of the lease {lease}"));
         let subject = |keys| Subject { event: Event::Write, description: space.describe(keys), operation: None };
         Ok(keys.chain(more).map(subject).collect())
     }
@@ -229,23 +237,26 @@ impl Router {
         find(ReadConsistency::Linearizable).await
     }
 
+    /// Returns the keys that an expiry in this partition may change.
+    pub(crate) fn reach_of_expiry<'a>(&self, partition: &'a PartitionRef) -> Keys<'a> {
+        if self.allows_spanning() { Keys::ALL } else { Keys::Range(&partition.range.start, &partition.range.end) }
+    }
+
     /// Returns the items of a lease that match `is_wanted`, without their values. Each partition is read until it has
     /// yielded `limit` items. `deadline` is called for each page.
     ///
-    /// PART-9: only partitions that may have keys of the lease are read, and only if the keys that their expiry may
-    /// change pass `matters`. Once an `on_expiry` put may write to another partition, those are all keys.
+    /// PART-9: a partition is read only if it may have keys of the lease, and `matters`.
     pub(crate) async fn lease_items(
         &self,
         lease: u64,
-        matters: impl Fn(Keys<'_>) -> bool,
+        matters: impl Fn(&PartitionRef) -> bool,
         is_wanted: impl Fn(&Item) -> bool,
         limit: usize,
         fresh: ReadConsistency,
         deadline: impl Fn() -> Instant,
     ) -> Result<Vec<Item>, ApiError> {
         let read = |partition: PartitionRef| {
-            let own = Keys::Range(&partition.range.start, &partition.range.end);
-            let matters = matters(if self.allows_spanning() { Keys::ALL } else { own });
+            let matters = matters(&partition);
             let items = self.lease_items_in(partition, lease, &is_wanted, limit, fresh, &deadline);
             async move { if matters { items.await } else { Ok(Vec::new()) } }
         };
@@ -263,6 +274,10 @@ impl Router {
         fresh: ReadConsistency,
         deadline: impl Fn() -> Instant,
     ) -> Result<Vec<Item>, ApiError> {
+        if fresh == ReadConsistency::Linearizable && !partition.group.is_etcd() && self.uses_tickets() {
+            let range = (partition.range.start.clone(), partition.range.end.clone());
+            self.finish_transactions(&[range], deadline()).await?;
+        }
         let (mut from, mut found) = (Bytes::new(), Vec::new());
         loop {
             let response =

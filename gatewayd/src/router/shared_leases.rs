@@ -55,8 +55,7 @@ impl Router {
         }
     }
 
-    /// PART-9: returns the sorted ranges in which a lease may have keys. If `fresh` is linearizable, their partitions
-    /// have then applied the keys that acknowledged transactions have attached.
+    /// PART-9: returns the sorted ranges in which a lease may have keys.
     pub(crate) async fn ranges_of_lease(
         &self,
         id: u64,
@@ -67,17 +66,13 @@ impl Router {
         if !self.uses_tickets() {
             return Ok(all);
         }
-        let ranges = match self.shared_leases(LocalQueryKind::SharedLease { id }, fresh, deadline).await?.pop() {
+        Ok(match self.shared_leases(LocalQueryKind::SharedLease { id }, fresh, deadline).await?.pop() {
             Some(lease) if lease.has_ended() => Vec::new(),
             Some(lease) => [(Bytes::new(), lease.first_end)].into_iter().chain(lease.adopters).collect(),
             None if fresh == ReadConsistency::Linearizable => Vec::new(),
             // This replica may not have applied the grant yet.
             None => all,
-        };
-        if fresh == ReadConsistency::Linearizable {
-            self.finish_transactions(&ranges, deadline).await?;
-        }
-        Ok(ranges)
+        })
     }
 
     async fn lease_step(

@@ -92,6 +92,9 @@ impl LeaseService {
             Ok::<_, ApiError>(())
         };
         let ranges = self.router.ranges_of_lease(lease, consistency, deadline).await?;
+        if consistency == ReadConsistency::Linearizable && self.router.uses_tickets() {
+            self.router.finish_transactions(&ranges, deadline).await?;
+        }
         self.router.for_each_partition(&ranges, deadline, query).await?;
         let first = std::mem::take(&mut *first.lock());
         Ok(first.finish())

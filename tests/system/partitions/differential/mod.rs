@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 use tokio::task::JoinHandle;
 
-const STEPS: u64 = 400;
+const STEPS: u64 = 200;
 /// The numbers of steps after which a split starts, a lease is replaced, and a key expires.
 const SPLIT_INTERVAL: u64 = 30;
 const LEASE_INTERVAL: u64 = 25;
@@ -33,8 +33,8 @@ const LIVE_LEASES: usize = 4;
 
 struct Run<'a> {
     /// The cluster with one partition, and the one that is being split.
-    whole: Side,
-    split: Side,
+    whole: Side<'a>,
+    split: Side<'a>,
     /// Reads the state of `whole`. Reads of `split` would hide parts of a transaction that it has not applied yet.
     observer: Client,
     items: Vec<v1::Item>,

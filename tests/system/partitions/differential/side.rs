@@ -5,6 +5,7 @@ use crate::partitions::client_at;
 use crate::support::{TIMEOUT, TestCluster};
 use mareedb_api::v1::{self, op_result};
 use mareedb_client::{Client, Connection, Error, ErrorCode, Repeat, Watch, prefix};
+use mareedb_testbed::cluster::Node;
 use tokio::time::timeout;
 
 #[derive(Clone, Debug)]
@@ -65,7 +66,8 @@ macro_rules! send {
     };
 }
 
-pub(super) struct Side {
+pub(super) struct Side<'a> {
+    nodes: &'a [Node],
     /// One client for each node.
     clients: Vec<Client>,
     pub labels: Labels,
@@ -76,21 +78,22 @@ pub(super) struct Side {
     changes: Vec<v1::Change>,
 }
 
-impl Side {
-    pub(super) async fn new(testbed: &TestCluster) -> Side {
+impl<'a> Side<'a> {
+    pub(super) async fn new(testbed: &'a TestCluster) -> Side<'a> {
         let clients: Vec<Client> = testbed.cluster.nodes.iter().map(client_at).collect();
         let request = v1::WatchRequest { ranges: vec![prefix("")], previous: true, ..Default::default() };
         let watch = clients[0].watch_by(request).await.expect("the watch should open");
-        Side { clients, labels: Labels::default(), calls: 0, watch, changes: Vec::new() }
+        Side { nodes: &testbed.cluster.nodes, clients, labels: Labels::default(), calls: 0, watch, changes: Vec::new() }
     }
 
     /// Sends a call to the next node. No call may fail because of a split.
     pub(super) async fn send(&mut self, call: &Call) -> Outcome {
         self.calls += 1;
         self.clients.rotate_left(1);
-        Box::pin(self.try_send(call)).await.map_err(|error| match error.code() {
+        let response = Box::pin(self.try_send(call)).await;
+        response.map_err(|error| match error.code() {
             Some(code) if !error.is_temporary() => code,
-            _ => panic!("{call:?}: {error}"),
+            _ => panic!("{call:?}: {error}\n{}", self.nodes.iter().map(Node::log_tail).collect::<String>()),
         })
     }
 

@@ -91,7 +91,7 @@ pub fn symptoms(fault: Fault) -> &'static [&'static str] {
         // The partition is permanently leaderless.
         Fault::DropsUnconfirmed => &["LIVE"],
         Fault::HoldNeverExpires => &["TXN-3"],
-        _ if BREAKS_ATOMICITY.contains(&fault) => &["TXN-1", "LIN-1"],
+        _ if BREAKS_ATOMICITY.contains(&fault) => &["TXN-1", "LIN-1", "ONCE-1"],
         // Other tests detect the remaining faults.
         _ => &[],
     }
@@ -195,6 +195,8 @@ pub fn is_likely_to_detect(fault: Fault, plan: &Plan) -> bool {
         }
         Fault::CopyCounts => plan.faulty_s > 60 && plan.gap_ms >= 3_000,
         Fault::StrangersRefused => plan.ends_with_unknown_leader && plan.gap_ms >= 3_000,
+        // Such runs have the most transactions for their cost.
+        _ if requires_transactions(fault) => plan.nodes == 3 && plan.delay_us <= 1_000 && !has_slow_disks,
         _ => true,
     };
     provokes && can_detect(fault, plan)

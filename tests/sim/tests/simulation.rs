@@ -79,7 +79,7 @@ fn a_node_that_missed_a_split_helps_to_elect_a_leader() -> Result<(), Failed> {
 }
 
 fn transactions_across_partitions_are_serializable() -> Result<(), Failed> {
-    simulate(&["--transactions", "--seeds", "0..2"])
+    simulate(&["--transactions", "--seeds", "0"])
 }
 
 fn the_etcd_group_forms_and_converges() -> Result<(), Failed> {

@@ -13,9 +13,9 @@ use mareedb_ipc::world::Timer;
 use std::pin::pin;
 use std::time::Duration;
 
-/// The chances per step that the gateway pauses and that it dies, in thousandths. Each blocks keys for about a second,
-/// so higher ones would leave few transactions to check.
-const PAUSE_CHANCE: u64 = 8;
+/// The chances that the gateway pauses before a hold or a commit, and that it dies in any step, in thousandths. Each
+/// blocks keys for about a second, so higher ones would leave few transactions to check.
+const PAUSE_CHANCES: (u64, u64) = (4, 25);
 const DEATH_CHANCE: u64 = 8;
 
 impl Client {
@@ -66,9 +66,10 @@ impl Client {
                     return Ok(end);
                 }
             };
-            let pause_ms = if self.rng.chance(PAUSE_CHANCE) { self.rng.within(HOLD_MS / 2..HOLD_MS * 2) } else { 0 };
-            Timer::after(delay + Duration::from_millis(pause_ms)).await;
             let is_commit = proposals[0].group == META_GROUP;
+            let pauses = self.rng.chance(if is_commit { PAUSE_CHANCES.1 } else { PAUSE_CHANCES.0 });
+            let pause_ms = if pauses { self.rng.within(HOLD_MS * 3 / 4..HOLD_MS * 2) } else { 0 };
+            Timer::after(delay + Duration::from_millis(pause_ms)).await;
             let Some(results) = self.propose_all(proposals).await else {
                 let reason = format!("the gateway died while it coordinated {id}");
                 return Err(if is_commit { WriteResult::Unknown(reason) } else { WriteResult::Rejected(reason) });

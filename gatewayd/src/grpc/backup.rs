@@ -14,7 +14,11 @@ impl Backups for Handlers {
     }
 
     async fn read(&self, request: Request<v1::ReadBackupRequest>) -> GrpcResult<v1::BackupPage> {
-        let request = with_timeout(&self.router, request, |request| &mut request.timeout_ms);
+        let mut request = with_timeout(&self.router, request, |request| &mut request.timeout_ms);
+        // Only a restore needs this list, which no budget would count while the request waits.
+        if let Some(moment) = &mut request.moment {
+            moment.partitions = Vec::new();
+        }
         let read =
             |timeout_ms| self.services.backups.read_backup(v1::ReadBackupRequest { timeout_ms, ..request.clone() });
         let page = Box::pin(async {

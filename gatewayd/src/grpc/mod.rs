@@ -30,7 +30,7 @@ use http::HeaderMap;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use mareedb_api::v1::auth_server::AuthServer;
-use mareedb_api::v1::backups_server::BackupsServer;
+use mareedb_api::v1::backups_server::{Backups, BackupsServer};
 use mareedb_api::v1::cluster_server::ClusterServer;
 use mareedb_api::v1::kv_server::{Kv, KvServer};
 use mareedb_api::v1::leases_server::LeasesServer;
@@ -61,6 +61,19 @@ struct Handlers {
     console: Arc<Console>,
 }
 
+/// Builds the route of a unary method whose request has its elements counted before it is decoded.
+macro_rules! limited {
+    ($handlers:expr, $limit:expr, $method:path) => {{
+        async fn serve(handlers: Handlers, request: axum::extract::Request) -> http::Response<tonic::body::Body> {
+            let grpc = tonic::server::Grpc::new(LimitedCodec::new($limit));
+            let mut grpc = grpc.max_decoding_message_size(handlers.router.body_bytes_max());
+            grpc.unary(tower::service_fn(|request| $method(&handlers, request)), request).await
+        }
+        let handlers: Handlers = $handlers.clone();
+        axum::routing::any(move |request| serve(handlers, request))
+    }};
+}
+
 /// Builds the routes of all gRPC services.
 pub(crate) fn routes(
     router: &Arc<Router>,
@@ -88,9 +101,11 @@ pub(crate) fn routes(
         .add_service(TrustServer::new(handlers.clone()))
         .add_service(VitalsServer::new(handlers.clone()))
         .add_service(health::service(router.clone()));
-    let (for_txn, for_range) = (handlers.clone(), handlers.clone());
+    let for_range = handlers.clone();
     let range = axum::routing::any(move |request| range::serve(for_range, request));
-    let txn = axum::routing::any(move |request| txn(for_txn, request));
+    let txn = limited!(handlers, decoding::REQUEST_LIMIT, Kv::txn);
+    let read_backup = limited!(handlers, decoding::BACKUP_LIMIT, Backups::read);
+    let restore = limited!(handlers, decoding::BACKUP_LIMIT, Backups::restore);
     let watch = axum::routing::any(move |request| watch::serve(handlers, request));
     builder
         .routes()
@@ -99,6 +114,8 @@ pub(crate) fn routes(
         .route(range::PATH, range)
         .route(watch::PATH, watch)
         .route("/mareedb.v1.Kv/Txn", txn)
+        .route("/mareedb.v1.Backups/Read", read_backup)
+        .route("/mareedb.v1.Backups/Restore", restore)
         .into()
 }
 
@@ -153,13 +170,6 @@ fn charged<T>(response: Response<Charged<T>>) -> Response<T> {
         capacity.pass_to_body(response.extensions_mut());
     }
     response
-}
-
-/// Serves `Kv.Txn` with a codec that counts the operations before decoding them.
-async fn txn(handlers: Handlers, request: axum::extract::Request) -> http::Response<tonic::body::Body> {
-    let grpc = tonic::server::Grpc::new(LimitedCodec::new(decoding::REQUEST_LIMIT));
-    let mut grpc = grpc.max_decoding_message_size(handlers.router.body_bytes_max());
-    grpc.unary(tower::service_fn(|request| mareedb_api::v1::kv_server::Kv::txn(&handlers, request)), request).await
 }
 
 /// Returns the caller that the middleware attached to the request.

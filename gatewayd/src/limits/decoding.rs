@@ -2,7 +2,7 @@
 //! limit alone does not bound memory.
 
 use bytes::{Buf, Bytes};
-use mareedb_api::ApiError;
+use mareedb_api::{ApiError, ErrorCode};
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use std::marker::PhantomData;
@@ -15,15 +15,20 @@ use tonic_prost::ProstEncoder;
 pub(crate) struct ElementLimit {
     pub(crate) max: usize,
     pub(crate) depth: u32,
+    /// The error for a message that exceeds the limit.
+    pub(crate) code: ErrorCode,
 }
 
 /// The limit for client requests. It exceeds the three lists of the largest transaction, whose items contain no lists.
-pub(crate) const REQUEST_LIMIT: ElementLimit = ElementLimit { max: 16_384, depth: 0 };
+pub(crate) const REQUEST_LIMIT: ElementLimit = ElementLimit { max: 16_384, depth: 0, code: ErrorCode::BadRequest };
+/// The limit for the requests of a backup or restore, which any page of a backup meets. It counts keys and values, but
+/// does not look into them. After this error, clients halve their batches.
+pub(crate) const BACKUP_LIMIT: ElementLimit = ElementLimit { max: 128 << 10, depth: 2, code: ErrorCode::ValueTooLarge };
 /// The element limit for JSON requests, in which every field counts.
 pub(crate) const JSON_REQUEST_LIMIT: usize = 200_000;
 
-fn too_many(max: usize) -> ApiError {
-    ApiError::bad_request(format!("the request has more than {max} elements: one of its lists is too long"))
+fn too_many(code: ErrorCode, max: usize) -> ApiError {
+    ApiError::new(code, format!("the request has more than {max} elements: one of its lists is too long"))
         .with_remedy("Split it into smaller requests.")
 }
 
@@ -69,7 +74,7 @@ impl ElementLimit {
     /// Decodes a message, or rejects it if it exceeds this limit.
     pub(crate) fn decode<M: Message + Default>(self, bytes: Bytes) -> Result<M, ApiError> {
         if bytes.len() / 2 > self.max && count(&bytes, self.depth) > self.max {
-            return Err(too_many(self.max));
+            return Err(too_many(self.code, self.max));
         }
         M::decode(bytes).map_err(|error| ApiError::bad_request(error.to_string()))
     }
@@ -86,7 +91,7 @@ pub(crate) fn check_json(json: &[u8], max: usize) -> Result<(), ApiError> {
             _ => {}
         }
     }
-    if elements > max { Err(too_many(max)) } else { Ok(()) }
+    if elements > max { Err(too_many(ErrorCode::BadRequest, max)) } else { Ok(()) }
 }
 
 /// A gRPC codec that encodes `E` and decodes `D` subject to an element limit.
@@ -147,6 +152,17 @@ mod tests {
             REQUEST_LIMIT.decode::<v1::TxnRequest>(txn.encode_to_vec().into()).is_ok()
         };
         assert_eq!([4_096, 6_000].map(decodes), [true, false]);
+    }
+
+    #[test]
+    fn the_longest_page_of_a_backup_is_decoded_whatever_its_values_contain() {
+        // This value is a valid message with eight fields.
+        let value = Bytes::from([0x0a_u8, 0].repeat(8));
+        let on_expiry = Some(v1::OnExpiry::default());
+        let item = v1::Item { key: "k".into(), value, by: "u".into(), on_expiry, ..v1::Item::default() };
+        let record = v1::BackupRecord { record: Some(v1::backup_record::Record::Item(item)), left_ms: 1 };
+        let step = v1::RestoreRequest { records: vec![record; 16 << 10], ..v1::RestoreRequest::default() };
+        assert!(BACKUP_LIMIT.decode::<v1::RestoreRequest>(step.encode_to_vec().into()).is_ok());
     }
 
     #[test]

@@ -80,7 +80,7 @@ pub(crate) fn client(router: &Router, addr: &str, name: Option<&str>, is_plain: 
         if router.is_bft() { (BFT_RESPONSE_BYTES_MAX, BFT_PARTS_MAX) } else { (RESPONSE_BYTES_MAX, usize::MAX) };
     Some(Client {
         grpc: Grpc::new(channel).max_decoding_message_size(bytes_max),
-        parts: ElementLimit { max: parts_max, depth: DEPTH },
+        parts: ElementLimit { max: parts_max, depth: DEPTH, code: mareedb_api::ErrorCode::BadRequest },
     })
 }
 

@@ -8,6 +8,7 @@ mod replace;
 
 use crate::auth::{Caller, ReadConsistency};
 use crate::limits::admission::Kind;
+use crate::limits::decoding::BACKUP_LIMIT;
 use crate::router::{PartitionRef, Router, restoring, unexpected_response};
 use crate::service::auth::AuthService;
 use crate::service::cluster::ClusterAdmin;
@@ -32,6 +33,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 /// The polling interval, and so the longest delay before a restore appears in the status.
@@ -70,6 +72,15 @@ fn to_message(record: Record, is_etcd: bool) -> v1::BackupRecord {
     v1::BackupRecord { record: Some(record), left_ms }
 }
 
+/// Returns the number of list items in a step. Each takes far more memory than the budget for request bodies counts.
+fn list_items(step: &v1::RestoreRequest) -> usize {
+    let partitions = step.moment.iter().flat_map(|moment| &moment.partitions);
+    step.records.len()
+        + step.updates.as_ref().map_or(0, |all| all.updates.len())
+        + step.last_keys.as_ref().map_or(0, |last| last.keys.len())
+        + partitions.map(|partition| 1 + partition.voters.len()).sum::<usize>()
+}
+
 /// Creates and restores backups.
 pub(crate) struct BackupService {
     router: Arc<Router>,
@@ -80,6 +91,8 @@ pub(crate) struct BackupService {
     is_restoring: AtomicBool,
     recent_backups: RecentBackups,
     step_order: StepOrder,
+    /// One permit for each list item of the steps in flight. There are enough for the longest step.
+    item_permits: Semaphore,
 }
 
 impl BackupService {
@@ -97,6 +110,7 @@ impl BackupService {
             is_restoring: AtomicBool::default(),
             recent_backups: RecentBackups::default(),
             step_order: StepOrder::default(),
+            item_permits: Semaphore::new(BACKUP_LIMIT.max),
         })
     }
 
@@ -239,6 +253,10 @@ impl BackupService {
         caller: &Caller,
         request: v1::RestoreRequest,
     ) -> Result<v1::RestoreResponse, ApiError> {
+        let items = u32::try_from(list_items(&request)).unwrap_or(u32::MAX);
+        let _permits = self.item_permits.try_acquire_many(items).map_err(|_| {
+            ApiError::new(ErrorCode::Overloaded, "the restore steps in flight on this node have too many records")
+        })?;
         let has_data = !request.records.is_empty() && request.first != mareedb_api::RESTORE_CHECK;
         let Some(moment) = request.moment.as_ref().filter(|_| has_data) else {
             return self.execute_step(caller, request).await;

@@ -11,6 +11,7 @@ use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{
     BackupPoint, LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse,
 };
+use mareedb_ipc::wire::stable::partition::PARTITIONS_MAX;
 use mareedb_ipc::wire::stable::restore::Record;
 use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId, RandomId, decode, encode};
 use mareedb_ipc::world::wall_ms;
@@ -27,6 +28,10 @@ const PIN_RENEWAL_MS: u64 = 60_000;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of recent backups to track, which exceeds the number that storaged keeps pinned.
 const RECENT_MAX: usize = 8;
+/// The number of pins for all partitions and the etcd key space. A client could otherwise name any number of nodes.
+const PARTS_MAX: usize = PARTITIONS_MAX + 1;
+/// An upper bound on the encoded size of a [`Pinned`].
+const PART_BYTES_MAX: usize = 128;
 
 /// The pinned partitions of the backups most recently started on this node. Clients of release 0.2.0 do not know the
 /// `parts` field of `BackupPoint` and do not send it back. If this process restarts, their backup fails as if a pin
@@ -76,9 +81,12 @@ pub struct Progress {
 impl Progress {
     /// Decodes the pinned partitions and a cursor. Returns `None` if they are invalid.
     pub fn decode(parts: &[u8], cursor: &[u8]) -> Option<Progress> {
+        if parts.len() > PARTS_MAX * PART_BYTES_MAX {
+            return None;
+        }
         let parts: Vec<Pinned> = decode(parts).ok()?;
         let cursor = if cursor.is_empty() { Cursor::default() } else { decode(cursor).ok()? };
-        (cursor.step < 2 * parts.len()).then_some(Progress { parts, cursor })
+        (parts.len() <= PARTS_MAX && cursor.step < 2 * parts.len()).then_some(Progress { parts, cursor })
     }
 
     fn part(&self) -> &Pinned {
@@ -267,7 +275,18 @@ mod tests {
     use crate::daemons::tests::later;
     use crate::router::tests::{TestNode, split_view, status_at};
     use mareedb_config::Config;
+    use mareedb_ipc::wire::Revision;
     use mareedb_ipc::wire::gateway::FromConsensus;
+
+    #[test]
+    fn a_backup_has_no_more_parts_than_a_cluster_can_have() {
+        let moment = BackupPoint { pin: RandomId(!0), revision: Revision(!0), clock_ms: !0, data_bytes: !0 };
+        let is_valid = |count: usize| {
+            let part = |_| Pinned { group: GroupId(!0), epoch: !0, node: NodeId(!0), moment };
+            Progress::decode(&encode(&(0..count).map(part).collect::<Vec<_>>()), b"").is_some()
+        };
+        assert_eq!([PARTS_MAX, PARTS_MAX + 1].map(is_valid), [true, false]);
+    }
 
     #[tokio::test]
     async fn lin_1_a_backup_does_not_pin_a_replica_that_is_replaying_its_log() {

@@ -358,6 +358,28 @@ async fn a_grpc_message_that_is_too_large_to_be_read_gets_the_same_error_code() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_request_with_too_many_elements_is_rejected_before_it_is_decoded() {
+    use mareedb_api::v1::{self, backups_client::BackupsClient};
+    const COUNT: usize = 140_000;
+    let testbed = one_node().await;
+    let mut client = BackupsClient::connect(format!("http://{}", testbed.cluster.nodes[0].grpc())).await.unwrap();
+    let partition = v1::BackupPartition { voters: vec![String::new(); COUNT], ..Default::default() };
+    let moment = Some(v1::BackupMoment { partitions: vec![partition], ..Default::default() });
+    let (records, updates) = (vec![v1::BackupRecord::default(); COUNT], vec![v1::EtcdUpdate::default(); COUNT]);
+    let mut failures = vec![client.read(v1::ReadBackupRequest { moment, ..Default::default() }).await.unwrap_err()];
+    for step in [
+        v1::RestoreRequest { records, ..Default::default() },
+        v1::RestoreRequest { updates: Some(v1::EtcdUpdates { updates }), ..Default::default() },
+    ] {
+        failures.push(client.restore(step).await.unwrap_err());
+    }
+    for failure in failures {
+        let code = ApiError::from_status(&failure).map(|error| error.code);
+        assert!(code == Some(ErrorCode::ValueTooLarge) && failure.message().contains("elements"), "{failure:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_transfer_completes_before_it_responds() {
     let testbed = healthy_three().await;
     let transfer = async |index: usize, query: &str| {

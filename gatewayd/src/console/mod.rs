@@ -62,6 +62,8 @@ pub struct Console {
     jobs: Mutex<Vec<v1::Job>>,
     /// The chains of the partitions that have no replica on this node, and when they were fetched.
     remote_chains: Mutex<(Vec<v1::Chain>, u64)>,
+    /// Held while a history is built, which takes copies of all nodes' samples and may wait for a peer.
+    history_lock: tokio::sync::Mutex<()>,
     viewers: Viewers,
 }
 
@@ -87,6 +89,7 @@ impl Console {
             elections: Mutex::default(),
             jobs: Mutex::default(),
             remote_chains: Mutex::default(),
+            history_lock: tokio::sync::Mutex::default(),
             viewers: Viewers::default(),
         })
     }
@@ -262,8 +265,9 @@ impl Console {
             let message = format!("unknown time window '{window}'");
             ApiError::bad_request(message).with_remedy("Use 10m, 1h, 6h or 7d.")
         })?;
-        let now_ms = wall_ms();
         tokio::join!(biased; self.refresh_elections(), self.refresh_remote_chains());
+        let _guard = self.history_lock.lock().await;
+        let now_ms = wall_ms();
         let hour = self.stats.hour();
         let samples =
             if window == HOUR { hour.clone() } else { self.stats.series(window.series, now_ms, window.ms).await };

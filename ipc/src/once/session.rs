@@ -164,8 +164,10 @@ impl Sessions {
 
     /// Replaces a session if the outcome of an open request shows that it is no longer usable.
     pub fn on_outcome(&self, group: GroupId, id: RandomId, outcome: &Outcome) {
-        // The low-water mark passes an open request only if a copy of this machine has continued the session.
-        if matches!(outcome, Outcome::SessionUnknown | Outcome::BelowLowWater) {
+        // A copy of this machine may have continued the same session with higher numbers. For a session that this
+        // process has opened, the outcome means only that the client's slot has a newer key (ONCE-3).
+        let is_continued = || self.groups.lock().get(&group).is_some_and(|session| session.base > 0);
+        if matches!(outcome, Outcome::SessionUnknown) || (matches!(outcome, Outcome::BelowLowWater) && is_continued()) {
             self.on_unknown(group, id);
         }
     }
@@ -260,10 +262,14 @@ mod tests {
     }
 
     #[test]
-    fn a_session_whose_mark_has_passed_an_open_request_is_replaced() {
-        let sessions = Sessions::new();
-        let id = sessions.session_to_open(FIRST_DATA_GROUP).unwrap();
-        sessions.on_opened(FIRST_DATA_GROUP, id);
+    fn only_a_continued_session_is_replaced_if_a_request_is_below_the_mark() {
+        let page = status_page();
+        let first = Sessions::resume(page.clone());
+        let id = first.session_to_open(FIRST_DATA_GROUP).unwrap();
+        first.on_opened(FIRST_DATA_GROUP, id);
+        first.on_outcome(FIRST_DATA_GROUP, id, &Outcome::BelowLowWater);
+        assert_eq!(first.session_to_open(FIRST_DATA_GROUP), None, "a client could make the group keep many sessions");
+        let sessions = Sessions::resume(page);
         sessions.on_outcome(FIRST_DATA_GROUP, id, &Outcome::QuotaExceeded);
         assert_eq!(sessions.session_to_open(FIRST_DATA_GROUP), None);
         sessions.on_outcome(FIRST_DATA_GROUP, id, &Outcome::BelowLowWater);

@@ -29,7 +29,7 @@ use futures::{Stream, StreamExt, TryFutureExt};
 use http::HeaderMap;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
-use mareedb_api::v1::auth_server::AuthServer;
+use mareedb_api::v1::auth_server::{Auth, AuthServer};
 use mareedb_api::v1::backups_server::{Backups, BackupsServer};
 use mareedb_api::v1::cluster_server::ClusterServer;
 use mareedb_api::v1::kv_server::{Kv, KvServer};
@@ -106,6 +106,7 @@ pub(crate) fn routes(
     let txn = limited!(handlers, decoding::REQUEST_LIMIT, Kv::txn);
     let read_backup = limited!(handlers, decoding::BACKUP_LIMIT, Backups::read);
     let restore = limited!(handlers, decoding::BACKUP_LIMIT, Backups::restore);
+    let change_users = limited!(handlers, decoding::POLICY_LIMIT, Auth::change);
     let watch = axum::routing::any(move |request| watch::serve(handlers, request));
     builder
         .routes()
@@ -116,6 +117,7 @@ pub(crate) fn routes(
         .route("/mareedb.v1.Kv/Txn", txn)
         .route("/mareedb.v1.Backups/Read", read_backup)
         .route("/mareedb.v1.Backups/Restore", restore)
+        .route("/mareedb.v1.Auth/Change", change_users)
         .into()
 }
 

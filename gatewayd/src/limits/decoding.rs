@@ -24,6 +24,9 @@ pub(crate) const REQUEST_LIMIT: ElementLimit = ElementLimit { max: 16_384, depth
 /// The limit for the requests of a backup or restore, which any page of a backup meets. It counts keys and values, but
 /// does not look into them. After this error, clients halve their batches.
 pub(crate) const BACKUP_LIMIT: ElementLimit = ElementLimit { max: 128 << 10, depth: 2, code: ErrorCode::ValueTooLarge };
+/// The limit for a change of users and roles. It exceeds what the largest policy can contain.
+pub(crate) const POLICY_LIMIT: ElementLimit =
+    ElementLimit { max: JSON_REQUEST_LIMIT, depth: 4, code: ErrorCode::BadRequest };
 /// The element limit for JSON requests, in which every field counts.
 pub(crate) const JSON_REQUEST_LIMIT: usize = 200_000;
 

@@ -17,8 +17,11 @@ use mareedb_planted::planted;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The lifetime of a claim on keys or a lease, in logged time. Senders repeat a command sooner than that.
-const CLAIM_MS: u64 = 100;
+/// The lifetime of a claim on keys or a lease, in logged time. It must outlast the sender's next attempt, which takes
+/// several round trips. So does the commit of a transaction, so the lifetime of a hold is enough wherever they commit.
+const CLAIM_MS: u64 = HOLD_MS;
+/// The lifetime of a part's claim. It is short, because its next attempt may be queued behind a part that it bars.
+const PART_CLAIM_MS: u64 = 100;
 /// The lifetime of a claim on the whole partition. It outlasts the holds, because a leader repeats a split less often.
 const PARTITION_CLAIM_MS: u64 = HOLD_MS * 3 / 2;
 /// Maximum number of claims on keys and leases. They share one pair.
@@ -66,7 +69,11 @@ fn claim(batch: &mut Batch, all: impl IntoIterator<Item = Wanted>) -> Result<(),
     let mut claims = batch.state.holds.claims.clone();
     for wanted in all {
         let is_partition = matches!(wanted, Wanted::Partition | Wanted::MissedSplit);
-        let until_ms = batch.state.logged_ms.saturating_add(if is_partition { PARTITION_CLAIM_MS } else { CLAIM_MS });
+        let until_ms = batch.state.logged_ms.saturating_add(match wanted {
+            Wanted::Keys(_) | Wanted::Lease(_) => CLAIM_MS,
+            Wanted::KeysForPart(_) => PART_CLAIM_MS,
+            Wanted::Partition | Wanted::MissedSplit => PARTITION_CLAIM_MS,
+        });
         claims.retain(|claim| claim.wanted != wanted);
         if is_partition || claims.len() < CLAIMS_MAX {
             claims.push(Claim { wanted, until_ms });
@@ -131,7 +138,8 @@ pub(in crate::state::apply) fn check_closing(batch: &mut Batch, leases: &[u64]) 
 /// of its keys commits before it ends.
 pub(in crate::state::apply) fn check_ending(batch: &mut Batch, lease: u64) -> Result<Option<Blocked>, StoreError> {
     planted!(LeaseIgnoresHolds => return Ok(None));
-    if batch.state.holds.by_id.is_empty() {
+    // Even without holds, the claims of an earlier attempt must go. They would bar the transactions that expire keys.
+    if batch.state.holds.is_idle() {
         return Ok(None);
     }
     let all = keys::leased(lease, b"");

@@ -167,3 +167,17 @@ fn a_lease_ends_only_after_its_keys_with_targets_elsewhere() {
     assert_eq!(node.expire_in(CHILD, 500), OpResult::Expire { more: false });
     node.assert_consistent();
 }
+
+#[test]
+fn the_claim_of_an_ending_lease_does_not_bar_the_expiry_of_its_key() {
+    let mut node = split_node();
+    let lease = node.grant();
+    assert!(node.attach("a", lease, Some("z")));
+    assert_eq!(node.write(PARENT, Op::Revoke { lease }).unwrap().1, OpResult::Done);
+    node.hold(PARENT, part(1, get("a")));
+    assert!(is_blocked(&node.try_write(PARENT, Op::SharedLease(Box::new(end(lease, None))))));
+    node.commit(PARENT, 1);
+    assert_eq!(reported(node.lease_step(PARENT, end(lease, None))), ["a"]);
+    node.expire_by_transaction(PARENT, "a");
+    assert_eq!(node.get("a"), None);
+}

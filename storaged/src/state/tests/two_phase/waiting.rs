@@ -100,9 +100,21 @@ fn txn_2_overlapping_readers_do_not_starve_a_writer() {
 
     // The claim of a writer that has given up lapses.
     assert!(is_blocked(&node.try_write(CHILD, put("x", "v"))));
-    node.elapsed_ms = 101;
+    node.elapsed_ms = 1_001;
     node.hold(CHILD, part(5, get("x")));
     node.assert_consistent();
+}
+
+#[test]
+fn txn_2_a_claim_outlasts_the_retry_of_a_distant_writer() {
+    let mut node = split_node();
+    node.hold(CHILD, part(1, get("x")));
+    assert!(is_blocked(&node.try_write(CHILD, put("x", "v"))));
+    node.commit(CHILD, 1);
+    node.elapsed_ms = 600;
+    assert!(is_blocked(&node.try_hold(CHILD, part(2, get("x")))), "TXN-2: the writer is still first");
+    node.write(CHILD, put("x", "v"));
+    node.hold(CHILD, part(2, get("x")));
 }
 
 #[test]

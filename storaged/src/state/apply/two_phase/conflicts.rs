@@ -26,6 +26,8 @@ const PART_CLAIM_MS: u64 = 100;
 const PARTITION_CLAIM_MS: u64 = HOLD_MS * 3 / 2;
 /// Maximum number of claims on keys and leases. They share one pair.
 const CLAIMS_MAX: usize = 64;
+/// Maximum size of the keys in those claims. A snapshot cannot divide their pair between two messages.
+const CLAIMED_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of holds in a partition. Each write is checked against all of them.
 const HOLDS_MAX: usize = if cfg!(test) { 8 } else { 1_024 };
 /// The total size of a partition's holds from which it accepts no further one.
@@ -63,6 +65,13 @@ fn store_claims(batch: &mut Batch, claims: Vec<Claim>) -> Result<(), StoreError>
     Ok(())
 }
 
+fn key_bytes(wanted: &Wanted) -> usize {
+    match wanted {
+        Wanted::Keys((start, end)) | Wanted::KeysForPart((start, end)) => start.len() + end.len(),
+        Wanted::Lease(_) | Wanted::Partition | Wanted::MissedSplit => 0,
+    }
+}
+
 /// Adds or extends claims.
 fn claim(batch: &mut Batch, all: impl IntoIterator<Item = Wanted>) -> Result<(), StoreError> {
     planted!(WritersStarve => return Ok(()));
@@ -75,7 +84,8 @@ fn claim(batch: &mut Batch, all: impl IntoIterator<Item = Wanted>) -> Result<(),
             Wanted::Partition | Wanted::MissedSplit => PARTITION_CLAIM_MS,
         });
         claims.retain(|claim| claim.wanted != wanted);
-        if is_partition || claims.len() < CLAIMS_MAX {
+        let bytes = claims.iter().map(|claim| key_bytes(&claim.wanted)).sum::<usize>() + key_bytes(&wanted);
+        if is_partition || (claims.len() < CLAIMS_MAX && bytes <= CLAIMED_BYTES_MAX) {
             claims.push(Claim { wanted, until_ms });
         }
     }

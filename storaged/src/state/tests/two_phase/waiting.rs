@@ -118,6 +118,18 @@ fn txn_2_a_claim_outlasts_the_retry_of_a_distant_writer() {
 }
 
 #[test]
+fn the_size_of_the_claims_is_limited() {
+    let mut node = split_node();
+    let keys = Vec::from_iter((b'n'..=b'r').map(|byte| Bytes::from(vec![byte; 30_000])));
+    node.hold(CHILD, part(1, count("m", "")));
+    for key in &keys {
+        assert!(is_blocked(&node.try_write(CHILD, Op::Delete { key: key.clone() })));
+    }
+    let is_claimed = |key: Bytes| is_blocked(&node.try_hold(CHILD, part(2, Op::Get { key })));
+    assert_eq!(Vec::from_iter(keys.into_iter().map(is_claimed)), [true, true, true, true, false]);
+}
+
+#[test]
 fn the_number_of_holds_is_limited() {
     let mut node = split_node();
     let outcomes: Vec<_> = (0..9).map(|number| is_blocked(&node.try_hold(CHILD, part(number, get("x"))))).collect();

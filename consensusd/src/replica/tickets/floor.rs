@@ -42,6 +42,11 @@ impl Drop for StampedBatch {
 }
 
 impl Floor {
+    /// Returns the highest revision that was closed or stamped.
+    pub(in crate::replica) fn get(&self) -> Revision {
+        self.state.lock().floor
+    }
+
     /// Stamps a batch with a ticket, or with the floor if that is higher. The stamp becomes the floor, because
     /// concurrent requests can get their tickets in any order.
     pub(in crate::replica) fn stamp(self: &Arc<Self>, ticket: Revision) -> StampedBatch {

@@ -119,8 +119,19 @@ impl Stamper {
     async fn take_ticket(&self, raft: &Raft, above: Revision, time: Revision) -> Result<Received, ConsensusError> {
         let tickets = self.tickets.get().ok_or(ConsensusError::NotReady)?;
         let term = raft.leading_term().ok_or(ConsensusError::NotLeader { leader: None })?;
-        let (ticket, delivery) = tickets.take_for((self.group, self.holds.get().clock), above, time).await?;
+        let (ticket, delivery) = self.request(tickets, above, time).await?;
         Ok(Received { ticket, delivery, term })
+    }
+
+    /// TXN-8: the ticket exceeds the floor even if a recovery of the meta group has set the tickets back. Otherwise a
+    /// hold could be stamped above the revision of its commit, and its decision would count as applied.
+    async fn request(
+        &self,
+        tickets: &Tickets,
+        above: Revision,
+        time: Revision,
+    ) -> Result<(Revision, Delivery), ConsensusError> {
+        tickets.take_for((self.group, self.holds.get().clock), above.max(self.floor.get()), time).await
     }
 
     /// TXN-8: the stamp names the last decision below it, so the batch takes effect only after all of them.
@@ -183,7 +194,7 @@ fn in_same_term<'a>(raft: &Raft, turn: Turn<'a>) -> Result<Turn<'a>, ConsensusEr
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{delivery, links};
+    use super::super::testing::{delivery, links, lowest_tickets};
     use super::*;
     use futures::FutureExt;
     use mareedb_ipc::wire::storage::HoldStatus;
@@ -212,6 +223,14 @@ mod tests {
         assert_eq!((links(&late.finishes), late.ticket), (vec![], expected));
         drop((first, late));
         assert_eq!(links(&stamp(&stamper, 30, &[14, 15]).finishes), [(0, 14), (14, 15)], "they were not applied");
+    }
+
+    #[tokio::test]
+    async fn txn_8_a_ticket_exceeds_the_floor_even_if_the_meta_group_has_lost_its_ceiling() {
+        let (stamper, closed) = (Stamper::new(GroupId(1), AppliedHolds::default()), Revision::from_unix_ms(5_000));
+        stamper.close(closed, pending()).await.unwrap();
+        let (ticket, _) = stamper.request(&lowest_tickets(), Revision(0), Revision(0)).await.unwrap();
+        assert!(ticket > closed, "TXN-8");
     }
 
     #[test]

@@ -374,6 +374,24 @@ async fn at_most_one_side_accepts_writes_after_a_failure_in_the_last_step() {
 
 /// RESTORE-5
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_cannot_complete_after_another_run_has_lifted_its_fence() {
+    let (Some(real), testbed) = tokio::join!(RealEtcd::start(), etcd_cluster(1, "")) else { return };
+    let (url, node) = (real.url(), &testbed.cluster.nodes[0]);
+    // The import updates this lease behind the fence.
+    assert!(etcdctl(&real, &["lease", "grant", "600"]).0);
+    let mut first = Import::start(node, &["--etcd", &url, "--fence", "--max-pause", "60s"]).await;
+    first.suspend_behind_fence(&real).await;
+
+    // This run ends for lack of a confirmation, after it has lifted the fence and before it starts its own copy.
+    let mut second = Import::spawn(node, &["--etcd", &url, "--fence", "--replace"]);
+    assert_ne!(second.exit_code().await, Some(0));
+    send(first.child.id(), Signal::SIGCONT);
+    assert_ne!(first.exit_code().await, Some(0), "RESTORE-5: both sides accept writes");
+    assert!(!is_fenced(&real) && EtcdClient::new(node.etcd()).put("client", "has moved").await.is_err());
+}
+
+/// RESTORE-5
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_last_step_that_arrives_after_it_was_undone_has_no_effect() {
     let testbed = etcd_cluster(1, "").await;
     let (db, etcd) = (native_client(&testbed.cluster.nodes[0]), EtcdClient::new(testbed.cluster.nodes[0].etcd()));

@@ -60,6 +60,23 @@ pub(super) async fn settle(client: &Client, id: ImportId) -> Outcome {
     }
 }
 
+/// Works like [`settle`] for the import of another run, and discards it unless it is complete.
+///
+/// RESTORE-5: that run may be alive, and a last step that it sends after further updates would take effect.
+pub(super) async fn settle_for_good(client: &Client, id: ImportId) -> Outcome {
+    let outcome = settle(client, id).await;
+    if !matches!(outcome, Outcome::Undone) {
+        return outcome;
+    }
+    // An empty copy takes its place. No fence has this id.
+    let placeholder = u128::from(id.0) | (1 << 64);
+    let Err(error) = client.mirror_etcd(placeholder, false).await else { return Outcome::Undone };
+    match settle(client, id).await {
+        Outcome::Undone | Outcome::Foreign => Outcome::Unknown(Failure::rerunnable(error)),
+        outcome => outcome,
+    }
+}
+
 /// Tells the operator what to do about [`Outcome::Unknown`].
 pub(super) const UNKNOWN: &str = "note: it is not known whether the cut-over has completed, so Maree-DB may be \
     serving. etcd stays fenced,\n      and rejects writes. Run the same command again: it either completes the \

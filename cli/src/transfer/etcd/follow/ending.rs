@@ -25,7 +25,7 @@ pub(super) struct Summary {
 pub async fn settle_earlier(source: &Source, cluster: &Connection, format: Format) -> Result<Option<Exit>, Failure> {
     for id in fence::list(source).await {
         let outcome = match with_members(cluster.clone()).await {
-            Ok(client) => outcome::settle(&client, id).await,
+            Ok(client) => Box::pin(outcome::settle_for_good(&client, id)).await,
             Err(failure) => Outcome::Unknown(failure),
         };
         match outcome {

@@ -1,7 +1,7 @@
 //! Completes the results of a write with the items that its outcome does not contain.
 
 use super::EtcdError;
-use super::read::{Earlier, Executed, Filter, List, Scan, Snapshot, everything};
+use super::read::{Earlier, Executed, ExecutedSteps, Filter, List, Scan, Snapshot, everything};
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::selector::item_bytes;
@@ -64,8 +64,9 @@ impl Executed {
     /// the history, like those that the outcome has deferred.
     pub(super) async fn complete(&mut self, steps: Vec<Step>, mut history: History) -> Result<(), EtcdError> {
         let executed = self.results.iter().map(|(index, _)| steps.get(*index).cloned());
-        let executed: Arc<[Step]> = executed.collect::<Option<_>>().ok_or(EtcdError::TimedOut)?;
-        let has_changed = executed.iter().zip(&self.results).any(|(step, (_, it))| step.is_write() && count(it) > 0);
+        let executed = Arc::new(ExecutedSteps::new(executed.collect::<Option<_>>().ok_or(EtcdError::TimedOut)?));
+        let has_changed =
+            executed.steps.iter().zip(&self.results).any(|(step, (_, it))| step.is_write() && count(it) > 0);
         let before = Revision(self.revision.0 - u64::from(has_changed));
         self.snapshot.advance_to(self.revision);
         for (position, (index, result)) in self.results.iter_mut().enumerate() {
@@ -82,7 +83,7 @@ impl Executed {
         drop((steps, history));
         for (position, (_, result)) in self.results.iter_mut().enumerate() {
             let StepResult::Deferred { changed } = *result else { continue };
-            let (selection, changed) = match &executed[position] {
+            let (selection, changed) = match &executed.steps[position] {
                 Step::Range(selection) => ((**selection).clone(), None),
                 Step::Put { key, .. } => (everything(Span::new(key.clone(), Bytes::new())), Some(changed)),
                 Step::Delete { span, .. } => (everything(span.clone()), Some(changed)),

@@ -10,7 +10,7 @@ mod sort;
 
 pub(crate) use list::{Elements, ListPart, Listed, Lists};
 pub(super) use list::{List, Origin, Shape};
-pub(super) use scan::{Earlier, Filter, Scan};
+pub(super) use scan::{Earlier, ExecutedSteps, Filter, Scan};
 pub(super) use snapshot::Snapshot;
 
 use super::{EtcdError, EtcdService};

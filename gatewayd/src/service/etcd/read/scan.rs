@@ -13,6 +13,9 @@ use mareedb_ipc::wire::stable::etcd::{PageQuery, Selection, Span, Step, lease_of
 use mareedb_ipc::wire::stable::expiry::Expiry;
 use std::sync::Arc;
 
+/// The number of times that one fetch compares a key with a deleted span. It blocks its thread meanwhile.
+const COMPARISONS_MAX: usize = 1 << 20;
+
 /// The conditions that an item must meet to be returned.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Filter {
@@ -45,11 +48,35 @@ impl Filter {
     }
 }
 
+/// The steps that a write has executed. A nested transaction has too many to search them for each key that is read.
+pub(crate) struct ExecutedSteps {
+    pub(crate) steps: Vec<Step>,
+    /// The keys that were put, in key order, each with the index of its step.
+    puts: Vec<(Bytes, usize)>,
+    /// The spans that were deleted, each with the index of its step, in that order.
+    deletes: Vec<(Span, usize)>,
+}
+
+impl ExecutedSteps {
+    pub(crate) fn new(steps: Vec<Step>) -> ExecutedSteps {
+        let (mut puts, mut deletes) = (Vec::new(), Vec::new());
+        for (index, step) in steps.iter().enumerate() {
+            match step {
+                Step::Put { key, .. } => puts.push((key.clone(), index)),
+                Step::Delete { span, .. } => deletes.push((span.clone(), index)),
+                _ => {}
+            }
+        }
+        puts.sort_unstable();
+        ExecutedSteps { steps, puts, deletes }
+    }
+}
+
 /// The steps that a write had executed before one of its steps.
 #[derive(Clone)]
 pub(crate) struct Earlier {
     /// All executed steps, of which the first `count` are the earlier ones.
-    pub(crate) executed: Arc<[Step]>,
+    pub(crate) executed: Arc<ExecutedSteps>,
     pub(crate) count: usize,
 }
 
@@ -69,25 +96,27 @@ enum Effect {
 impl Earlier {
     /// Returns the effect on `start`, and the next key on which the effect may be different.
     fn effect_from(&self, start: &Bytes) -> (Effect, Option<Bytes>) {
-        let (mut effect, mut end) = (Effect::Unchanged, None::<&Bytes>);
-        for (index, step) in self.executed[..self.count].iter().enumerate() {
-            let boundary = match step {
-                // A request puts a key only once.
-                Step::Put { key, .. } if key == start => {
-                    let deletes_key = |step: &Step| matches!(step, Step::Delete { span, .. } if span.contains(key));
-                    let effect = match self.executed[index..].iter().position(deletes_key) {
-                        None => Effect::Put,
-                        Some(distance) if index + distance < self.count => Effect::Deleted,
-                        Some(_) => Effect::Transient { index, was_deleted: effect == Effect::Deleted },
-                    };
-                    return (effect, Some(next_key(key)));
-                }
-                Step::Delete { span, .. } if span.contains(start) => {
-                    effect = Effect::Deleted;
-                    &span.end
-                }
-                Step::Put { key, .. } | Step::Delete { span: Span { start: key, .. }, .. } => key,
-                _ => continue,
+        let ExecutedSteps { puts, deletes, .. } = &*self.executed;
+        let following = &puts[puts.partition_point(|(key, _)| key < start)..];
+        let next_put = following.iter().find(|(_, index)| *index < self.count);
+        // A request puts a key only once.
+        if let Some(&(_, index)) = next_put.filter(|(key, _)| key == start) {
+            let mut deleted_at = deletes.iter().filter(|(span, _)| span.contains(start)).map(|(_, at)| *at).peekable();
+            let was_deleted = deleted_at.peek().is_some_and(|at| *at < index);
+            let effect = match deleted_at.find(|at| *at > index) {
+                None => Effect::Put,
+                Some(at) if at < self.count => Effect::Deleted,
+                Some(_) => Effect::Transient { index, was_deleted },
+            };
+            return (effect, Some(next_key(start)));
+        }
+        let (mut effect, mut end) = (Effect::Unchanged, next_put.map(|(key, _)| key));
+        for (span, _) in deletes.iter().take_while(|(_, at)| *at < self.count) {
+            let boundary = if span.contains(start) {
+                effect = Effect::Deleted;
+                &span.end
+            } else {
+                &span.start
             };
             if boundary > start && end.is_none_or(|end| boundary < end) {
                 end = Some(boundary);
@@ -207,7 +236,7 @@ impl Scan {
         was_deleted: bool,
         wanted: Wanted,
     ) -> Result<Batch, EtcdError> {
-        let step = self.earlier.as_ref().map(|earlier| &earlier.executed[index]);
+        let step = self.earlier.as_ref().map(|earlier| &earlier.executed.steps[index]);
         let (Some(Step::Put { key, value, lease, .. }), Some(before)) = (step, self.revision) else {
             unreachable!("only a put within a write is transient");
         };
@@ -271,7 +300,9 @@ impl Scan {
         keys_only: bool,
     ) -> Result<Batch, EtcdError> {
         let Some((effect, _)) = keys.first().map(|key| self.effect_from(key)) else { return Ok(Batch::default()) };
-        let keys = keys.into_iter().take_while(|key| self.effect_from(key).0 == effect).collect();
+        let deletes = self.earlier.as_ref().map_or(0, |earlier| earlier.executed.deletes.len());
+        let count_max = (COMPARISONS_MAX / deletes.max(1)).max(1);
+        let keys = keys.into_iter().take(count_max).take_while(|key| self.effect_from(key).0 == effect).collect();
         // The keys replace the span, whose bounds could make the query too large.
         let span = Span { start: Bytes::new(), end: Bytes::new() };
         self.read_run(snapshot, (span, keys, effect), Wanted { limit: u64::MAX, keys_only, counts: false }, true).await

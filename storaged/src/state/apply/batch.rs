@@ -250,10 +250,14 @@ impl<'a> Batch<'a> {
         self.history.push((key, Some(value)));
     }
 
-    /// Drops the history pairs with these keys that have been added since the savepoint.
+    /// Drops the history pairs with these keys that have been added since the savepoint. They are usually the last ones.
     pub(super) fn withdraw_history(&mut self, keys: &[Vec<u8>]) {
         let first = self.savepoint.as_ref().map_or(0, |savepoint| savepoint.history);
-        self.history.extract_if(first.., |(key, _)| keys.contains(key)).for_each(drop);
+        for key in keys {
+            if let Some(at) = self.history[first..].iter().rposition(|(other, _)| other == key) {
+                self.history.remove(first + at);
+            }
+        }
     }
 
     /// Removes all superseded versions. They can differ between replicas, so they must not affect any outcome (DET-1).

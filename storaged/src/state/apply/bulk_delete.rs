@@ -13,7 +13,7 @@ use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_trust::leaf::Write;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, RangeBounds};
+use std::ops::Bound;
 
 /// The number of keys that are fetched at a time.
 const CHUNK_KEYS: usize = if cfg!(test) { 3 } else { 512 };
@@ -21,7 +21,7 @@ const CHUNK_KEYS: usize = if cfg!(test) { 3 } else { 512 };
 const CHUNK_BYTES: usize = 4 << 20;
 
 /// A range of tree keys, each of which ends with a user key that is to be deleted.
-pub(super) struct BulkDelete {
+struct BulkDelete {
     from: Vec<u8>,
     to: Bound<Vec<u8>>,
     prefix_bytes: usize,
@@ -33,6 +33,39 @@ pub(super) struct BulkDelete {
     singles: BTreeMap<Bytes, usize>,
 }
 
+/// The bulk deletes of one entry, of which a nested transaction can have many thousands.
+#[derive(Default)]
+pub(super) struct BulkDeletes {
+    ranges: Vec<BulkDelete>,
+    /// For the user keys from each boundary to the next, the index of the first range that contains them.
+    owners: BTreeMap<Vec<u8>, Option<usize>>,
+}
+
+impl BulkDeletes {
+    /// Returns the index of the first range that contains a user key.
+    fn owner_of(&self, key: &[u8]) -> Option<usize> {
+        let mut before = self.owners.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
+        before.next_back().and_then(|(_, owner)| *owner)
+    }
+
+    /// Assigns the keys of `[start, end)` that have no owner yet to the range with this index.
+    fn assign(&mut self, start: &[u8], end: &[u8], index: usize) {
+        for boundary in std::iter::once(start).chain((!end.is_empty()).then_some(end)) {
+            let owner = self.owner_of(boundary);
+            self.owners.insert(boundary.to_vec(), owner);
+        }
+        let following = self.owners.range_mut::<[u8], _>((Bound::Included(start), Bound::Unbounded));
+        for (_, owner) in following.take_while(|(boundary, _)| end.is_empty() || boundary.as_slice() < end) {
+            *owner = owner.or(Some(index));
+        }
+    }
+
+    /// Returns whether a user key lies in one of the ranges.
+    pub(super) fn covers(&self, key: &[u8]) -> bool {
+        self.owner_of(key).is_some()
+    }
+}
+
 /// Schedules the deletion of the keys in `[start, end)` that the entry has not written. Those that it has put are
 /// passed in `own`, and are deleted immediately.
 pub(super) fn add_range(batch: &mut Batch, start: &[u8], end: &[u8], own: Vec<Stored>) -> Result<(), StoreError> {
@@ -41,15 +74,18 @@ pub(super) fn add_range(batch: &mut Batch, start: &[u8], end: &[u8], own: Vec<St
         write::delete_any(batch, &stored.key, stored.resolve(batch.base())?)?;
         singles.insert(stored.key, batch.written.writes.len() - 1);
     }
-    batch.written.bulk.push(BulkDelete { from, to, prefix_bytes: 1, cause: Cause::Request, position, singles });
+    let bulk = &mut batch.written.bulk;
+    let index = bulk.ranges.len();
+    bulk.assign(start, end, index);
+    bulk.ranges.push(BulkDelete { from, to, prefix_bytes: 1, cause: Cause::Request, position, singles });
     Ok(())
 }
 
 /// Deletes a key of a scheduled range immediately, so that the entry can put it. Returns whether it existed.
 pub(super) fn delete_now(batch: &mut Batch, key: &Bytes) -> Result<bool, StoreError> {
     let (index, existed) = (batch.written.writes.len(), write::delete(batch, key, Cause::Request)?);
-    if let Some(range) = batch.written.bulk.iter_mut().find(|range| existed && range.contains(key)) {
-        range.singles.insert(key.clone(), index);
+    if let Some(owner) = batch.written.bulk.owner_of(key).filter(|_| existed) {
+        batch.written.bulk.ranges[owner].singles.insert(key.clone(), index);
     }
     Ok(existed)
 }
@@ -58,19 +94,10 @@ pub(super) fn delete_now(batch: &mut Batch, key: &Bytes) -> Result<bool, StoreEr
 pub(super) fn add_lease(batch: &mut Batch, lease: u64, cause: Cause) {
     let (from, position) = (keys::leased(lease, b""), batch.written.writes.len());
     let (to, prefix_bytes) = (after_prefix(&from), from.len());
-    batch.written.bulk.push(BulkDelete { from, to, prefix_bytes, cause, position, singles: BTreeMap::new() });
-}
-
-/// Returns whether a user key lies in one of the ranges.
-pub(super) fn covers(ranges: &[BulkDelete], key: &[u8]) -> bool {
-    ranges.iter().any(|range| range.contains(key))
+    batch.written.bulk.ranges.push(BulkDelete { from, to, prefix_bytes, cause, position, singles: BTreeMap::new() });
 }
 
 impl BulkDelete {
-    fn contains(&self, key: &[u8]) -> bool {
-        RangeBounds::<Vec<u8>>::contains(&(Bound::Included(&self.from), self.to.as_ref()), &keys::current(key))
-    }
-
     /// Visits the user keys in order, each with the stored value of its pair.
     fn for_each(
         &self,
@@ -96,12 +123,13 @@ impl BulkDelete {
 
 /// Commits the writes of an etcd entry, including its bulk deletes. If it has any, it must be the last of its batch.
 pub(super) fn commit(batch: &mut Batch) -> Result<(), StoreError> {
-    if batch.written.bulk.is_empty() {
+    if batch.written.bulk.ranges.is_empty() {
         batch.commit_writes();
         return Ok(());
     }
-    let (ranges, writes) = (std::mem::take(&mut batch.written.bulk), std::mem::take(&mut batch.written.writes));
-    add_to_chain(batch, &ranges, &writes)?;
+    let (bulk, writes) = (std::mem::take(&mut batch.written.bulk), std::mem::take(&mut batch.written.writes));
+    let ranges = &bulk.ranges;
+    add_to_chain(batch, ranges, &writes)?;
     let written: BTreeSet<_> = writes.iter().map(|write| &write.key).collect();
     let in_ranges: BTreeSet<_> = ranges.iter().flat_map(|range| range.singles.values()).collect();
     let mut others = (0..writes.len()).filter(|at| !in_ranges.contains(at)).peekable();
@@ -116,7 +144,7 @@ pub(super) fn commit(batch: &mut Batch) -> Result<(), StoreError> {
             while let Some((_, at)) = singles.next_if(|(single, _)| **single < key) {
                 list(batch, *at);
             }
-            if written.contains(&key) || covers(&ranges[..index], &key) {
+            if written.contains(&key) || bulk.owner_of(&key).is_some_and(|owner| owner < index) {
                 return Ok(());
             }
             // The pairs of the lease index are empty.
@@ -159,4 +187,23 @@ fn add_to_chain(batch: &mut Batch, ranges: &[BulkDelete], writes: &[KeyWrite]) -
     }
     writes.for_each(|write| batch.add_leaf_write(Write { key: &write.key, value: write.value.as_deref() }));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_belongs_to_the_first_range_that_contains_it() {
+        let spans = [("c", "e"), ("g", "h"), ("b", "d"), ("e", "f"), ("d", "i"), ("k", ""), ("j", "m"), ("b", "")];
+        let mut bulk = BulkDeletes::default();
+        for (index, (start, end)) in spans.into_iter().enumerate() {
+            bulk.assign(start.as_bytes(), end.as_bytes(), index);
+            for key in ('a'..='n').flat_map(|letter| [format!("{letter}"), format!("{letter}0")]) {
+                let key = key.as_str();
+                let first = spans[..=index].iter().position(|&(from, to)| from <= key && (to.is_empty() || key < to));
+                assert_eq!(bulk.owner_of(key.as_bytes()), first, "{key} after {start}..{end}");
+            }
+        }
+    }
 }

@@ -2,7 +2,7 @@
 //! recorded for the chain and for watches.
 
 use super::batch::Batch;
-use super::bulk_delete::BulkDelete;
+use super::bulk_delete::BulkDeletes;
 use super::expiry_elsewhere::Report;
 use super::{expiry, expiry_targets, retained_prefixes, shared_leases};
 use crate::state::error::StoreError;
@@ -15,7 +15,7 @@ use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::stable::expiry::Expiry;
 use mareedb_ipc::wire::stable::local_query::ChangeKind;
 use mareedb_planted::planted;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Limits on the keys that one entry deletes or expires without naming them individually.
 #[derive(Default)]
@@ -30,6 +30,9 @@ const NATIVE_LIMITS: UnnamedLimits = UnnamedLimits { keys: 4096, key_bytes: 1 <<
 
 /// Below format level 5, these also limit an etcd delete, which clients cannot divide into parts.
 const ETCD_LIMITS: UnnamedLimits = UnnamedLimits { keys: 100_000, key_bytes: 16 << 20, value_bytes: 128 << 20 };
+
+/// From format level 5, the size of the replaced versions at which an etcd request may put no further key.
+const REPLACED_BYTES_MAX: usize = if cfg!(test) { 8 << 20 } else { 128 << 20 };
 
 /// The cause of a change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,11 +52,13 @@ pub(super) struct KeyWrite {
     /// Set if the entry changes this etcd key again, so that only watches see this write. It holds a number that is
     /// unique in the entry, and the encoded version of a put.
     pub(super) interim: Option<Box<(u32, Bytes)>>,
+    /// Whether the history has a separate pair for this deletion.
+    has_deletion_pair: bool,
 }
 
 impl KeyWrite {
     fn new(key: Bytes, value: Option<Bytes>, cause: Cause, delta: i64) -> KeyWrite {
-        KeyWrite { key, value, cause, delta, interim: None }
+        KeyWrite { key, value, cause, delta, interim: None, has_deletion_pair: false }
     }
 
     pub(super) fn kind(&self) -> ChangeKind {
@@ -69,9 +74,9 @@ pub(super) struct WriteSet {
     /// The writes in the order in which they were made.
     pub(super) writes: Vec<KeyWrite>,
     /// The ranges that are deleted when the entry is committed.
-    pub(super) bulk: Vec<BulkDelete>,
-    /// An index of the keys in `writes`. It is filled lazily, because most entries never query it.
-    keys: BTreeSet<Bytes>,
+    pub(super) bulk: BulkDeletes,
+    /// The position of each key's last write in `writes`. It is filled lazily, because most entries never query it.
+    keys: BTreeMap<Bytes, usize>,
     /// The number of `writes` that `keys` covers.
     indexed: usize,
     key_bytes: usize,
@@ -93,16 +98,20 @@ impl WriteSet {
         self.writes.is_empty()
     }
 
+    fn last_position_of(&mut self, key: &[u8]) -> Option<usize> {
+        let first = std::mem::replace(&mut self.indexed, self.writes.len());
+        self.keys.extend(self.writes[first..].iter().map(|write| write.key.clone()).zip(first..));
+        self.keys.get(key).copied()
+    }
+
     pub(super) fn contains(&mut self, key: &[u8]) -> bool {
-        let new = &self.writes[std::mem::replace(&mut self.indexed, self.writes.len())..];
-        self.keys.extend(new.iter().map(|write| write.key.clone()));
-        self.keys.contains(key)
+        self.last_position_of(key).is_some()
     }
 
     /// Marks a key's last write, which has written `version`, as an interim one. Returns its delta, which the next
     /// write takes over.
     fn make_interim(&mut self, key: &[u8], version: &Bytes) -> Option<i64> {
-        let at = self.writes.iter().rposition(|write| write.key == key)?;
+        let at = self.last_position_of(key)?;
         let number = u32::try_from(at).expect("further deletes are bulk deletes");
         self.writes[at].interim = Some(Box::new((number, version.clone())));
         Some(std::mem::take(&mut self.writes[at].delta))
@@ -115,14 +124,21 @@ impl WriteSet {
             || self.superseded_bytes >= self.limits.value_bytes
     }
 
-    /// Returns whether further deletes should be bulk deletes. This does not affect any outcome.
+    /// Returns whether the versions that the entry has replaced take too much memory for a further put. That never
+    /// happens within the 128 operations of a transaction that is not nested.
+    pub(super) fn has_replaced_too_much(&self) -> bool {
+        self.writes.len() >= 128 && self.superseded_bytes >= REPLACED_BYTES_MAX
+    }
+
+    /// Returns whether further deletes should be bulk deletes. This affects an outcome only through
+    /// [`WriteSet::has_replaced_too_much`], towards which bulk deletes do not count.
     pub(super) fn is_large(&self) -> bool {
         self.writes.len() >= if cfg!(test) { 4 } else { 4096 } || self.key_bytes + self.superseded_bytes >= 4 << 20
     }
 
     pub(super) fn clear(&mut self) {
         self.writes.clear();
-        self.bulk.clear();
+        self.bulk = BulkDeletes::default();
         self.keys.clear();
         self.indexed = 0;
         self.put_on_expiry.clear();
@@ -236,8 +252,9 @@ pub(super) fn delete_version(batch: &mut Batch, key: &Bytes, raw: Bytes, cause: 
     Ok(())
 }
 
-/// Adds a pair to the history that marks a key as deleted at the entry's revision.
+/// Adds a pair to the history that marks a key as deleted at the entry's revision. The deletion is the last write.
 fn add_deletion(batch: &mut Batch, key: &[u8], old: &VersionRef<'_>) {
+    batch.written.writes.last_mut().expect("the deletion has been recorded").has_deletion_pair = true;
     let revision = batch.state.clock;
     let deletion = Version {
         create: old.create,
@@ -261,9 +278,11 @@ pub(super) fn put_deleted(
     expiry: Option<Box<Expiry>>,
 ) -> Result<(), StoreError> {
     let (revision, earlier_delta) = (batch.state.clock, batch.written.make_interim(key, &Bytes::new()).unwrap_or(0));
-    // The new version will need this key in the history.
-    let deletion = keys::history(key, revision);
-    batch.withdraw_history(&[keys::garbage(revision, &deletion), deletion]);
+    if batch.written.last_position_of(key).is_some_and(|at| batch.written.writes[at].has_deletion_pair) {
+        // The new version will need this key in the history.
+        let deletion = keys::history(key, revision);
+        batch.withdraw_history(&[keys::garbage(revision, &deletion), deletion]);
+    }
     put(batch, key, value, expiry, Cause::Request)?;
     batch.written.writes.last_mut().expect("the put has been recorded").delta += earlier_delta;
     Ok(())

@@ -133,7 +133,7 @@ fn scan(batch: &Batch, span: &Span, mut visit: impl FnMut(Stored) -> Result<bool
     }
     let mut result = Ok(true);
     let mut visit_live = |stored: Stored| {
-        if !bulk_delete::covers(&batch.written.bulk, &stored.key) || stored.revision()? == batch.state.clock {
+        if !batch.written.bulk.covers(&stored.key) || stored.revision()? == batch.state.clock {
             result = visit(stored);
         }
         Ok(matches!(result, Ok(true)))
@@ -258,7 +258,7 @@ fn range(batch: &Batch, selection: &Selection, budget: &mut Budget) -> Result<St
 /// any second change.
 fn check_put(batch: &mut Batch, key: &Bytes, budget: &mut Budget) -> Result<bool, Failure> {
     let is_written = batch.written.contains(key);
-    if !is_written && !bulk_delete::covers(&batch.written.bulk, key) {
+    if !is_written && !batch.written.bulk.covers(key) {
         return Ok(false);
     }
     match get(batch, key)? {
@@ -280,6 +280,10 @@ fn put(
     previous: bool,
     budget: &mut Budget,
 ) -> Result<Selected, Failure> {
+    // The replaced versions stay in memory until the entry is committed, on every member and after every restart.
+    if budget.is_scaled && batch.written.has_replaced_too_much() {
+        return Err(Rejection::TooLarge.into());
+    }
     let is_deleted = check_put(batch, key, budget)?;
     let old = if previous || value.is_none() || lease.is_none() { get(batch, key)? } else { None };
     let value = value.or(old.as_ref().map(|old| &old.value)).ok_or(Rejection::KeyNotFound)?;

@@ -409,3 +409,16 @@ fn scale_checks_detect_planted_faults() {
     assert_detects(Fault::HoldIgnored, items_that_do_not_fit_in_an_outcome_stay_readable_despite_a_compaction);
     assert_detects(Fault::LeasesShareRevision, each_lease_ends_in_exactly_one_revision_of_its_own);
 }
+
+#[test]
+fn a_wide_transaction_overwrites_only_as_much_as_memory_allows() {
+    let mut space = Space::at_level(SCALE_LEVEL);
+    for key in 0..129 {
+        space.steps([put_bytes(key, 70_000, 0)]).unwrap();
+    }
+    let revision = space.revision();
+    assert_eq!(space.steps((0..129).map(|key| put_bytes(key, 1, 0))), Err(Rejection::TooLarge));
+    // The rejected request has changed nothing, and the limit applies neither to 128 puts nor to small values.
+    assert_eq!(space.steps((0..128).map(|key| put_bytes(key, 1, 0))), Ok(revision + 1));
+    assert_eq!(space.steps((0..200).map(|key| put_bytes(key, 1, 0))), Ok(revision + 2));
+}

@@ -63,7 +63,7 @@ use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, Revision};
 use read_index::ReadIndexes;
 use std::fmt::Arguments;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -87,6 +87,8 @@ pub(crate) fn about_to_stop() -> ApiError {
 
 /// Routes requests and holds the state that they share: connections to other daemons and nodes, limits and metrics.
 pub struct Router {
+    /// This router, for the tasks that clean up after a cancelled request.
+    me: Weak<Router>,
     calls: Arc<Calls>,
     peers: Arc<Peers>,
     sessions: Arc<Sessions>,
@@ -193,7 +195,8 @@ impl Router {
         let slots_max = usize::try_from(config.limits.requests_in_flight_max).unwrap_or(usize::MAX);
         let target = Duration::from_millis(config.limits.queueing_target_ms);
         let budgets = Budgets::of(&config);
-        Arc::new(Router {
+        Arc::new_cyclic(|me| Router {
+            me: me.clone(),
             read_indexes: ReadIndexes::over(peers.clone(), calls.clone()),
             calls,
             pauses: peers.pauses.clone(),

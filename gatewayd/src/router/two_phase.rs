@@ -71,6 +71,27 @@ struct Unanswered {
     error: AttemptError,
 }
 
+/// Releases the holds of an attempt whose request is cancelled, as when its client disconnects. They would otherwise
+/// block their keys until they expire.
+struct ReleaseOnCancel<'a> {
+    router: &'a Router,
+    id: TxnId,
+    /// The partitions that may have a hold, as long as it may be released.
+    groups: BTreeSet<GroupId>,
+}
+
+impl Drop for ReleaseOnCancel<'_> {
+    fn drop(&mut self) {
+        if !self.groups.is_empty()
+            && let Some(router) = self.router.me.upgrade()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            let (id, groups) = (self.id, Vec::from_iter(std::mem::take(&mut self.groups)));
+            runtime.spawn(async move { router.release_holds(id, groups, Instant::now() + HOLD_TIMEOUT).await });
+        }
+    }
+}
+
 impl Router {
     /// Whether a request may span partitions, which it may once the upgrade to format level 5 is finalized.
     pub(crate) fn allows_spanning(&self) -> bool {
@@ -144,6 +165,22 @@ impl Router {
             allow_retry().await?;
         }
     }
+
+    /// Drops the holds of an attempt that cannot commit. Those that this misses expire.
+    async fn release_holds(&self, id: TxnId, groups: Vec<GroupId>, deadline: Instant) {
+        if groups.is_empty() {
+            return;
+        }
+        let (now, command) = (Instant::now(), &encode_command(&Command::Release { id }));
+        let (connected_at, until) =
+            (self.pauses.connected_now(), deadline.clamp(now + RELEASE_GRACE, now + HOLD_TIMEOUT));
+        let release = |group| async move {
+            if !self.is_down(group) {
+                let _ = timeout_at(until, self.propose(None, group, command.clone(), connected_at, until)).await;
+            }
+        };
+        join_all(groups.into_iter().map(release)).await;
+    }
 }
 
 impl Driver<'_> {
@@ -165,14 +202,22 @@ impl Driver<'_> {
             self.check_disk_space(coordinator.partitions())?;
         }
         let (mut unanswered, mut held_bytes) = (None, 0);
+        let mut on_cancel = ReleaseOnCancel { router: self.router, id, groups: BTreeSet::new() };
         loop {
             let (delay, proposals) = match step {
                 Step::Propose { delay, proposals } => (delay, proposals),
                 Step::End { release, end } => {
-                    self.release(id, release).await;
+                    self.router.release_holds(id, release, self.deadline).await;
+                    on_cancel.groups.clear();
                     return Ok((end, unanswered));
                 }
             };
+            if proposals[0].group == META_GROUP {
+                // TXN-10: the commit may be logged from now on.
+                on_cancel.groups.clear();
+            } else {
+                on_cancel.groups.extend(proposals.iter().map(|proposal| proposal.group));
+            }
             pause(delay, self.deadline).await;
             #[cfg(feature = "faults")]
             if proposals[0].group == META_GROUP {
@@ -253,22 +298,6 @@ impl Driver<'_> {
         }
     }
 
-    /// Drops the holds of an attempt that cannot commit. Those that this misses expire.
-    async fn release(&self, id: TxnId, groups: Vec<GroupId>) {
-        if groups.is_empty() {
-            return;
-        }
-        let (router, now, command) = (self.router, Instant::now(), &encode_command(&Command::Release { id }));
-        let (connected_at, until) =
-            (router.pauses.connected_now(), self.deadline.clamp(now + RELEASE_GRACE, now + HOLD_TIMEOUT));
-        let release = |group| async move {
-            if !router.is_down(group) {
-                let _ = timeout_at(until, router.propose(None, group, command.clone(), connected_at, until)).await;
-            }
-        };
-        join_all(groups.into_iter().map(release)).await;
-    }
-
     /// Lets each partition that has rejected a lease adopt the transaction's leases, but only once. Returns whether any
     /// has.
     async fn adopt_leases(
@@ -328,4 +357,57 @@ fn too_many_partitions(count: usize, transaction: &Transaction) -> ApiError {
     ApiError::new(ErrorCode::TxnSpansPartitions, reason).with_remedy(
         "Divide the transaction, or use narrower ranges. Run maree-db-cli partition list to see the boundaries.",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemons::tests::later;
+    use crate::router::tests::{TestNode, split_view};
+    use mareedb_ipc::wire::gateway::FromConsensus;
+    use mareedb_ipc::wire::stable::command::{Op, OpResult, Txn};
+    use mareedb_ipc::wire::stable::two_phase::{Branch, Held};
+    use mareedb_ipc::wire::{NodeId, ReplicaId, Revision, decode};
+    use std::future::{pending, ready};
+    use std::pin::pin;
+
+    /// Cancels a transaction across two partitions once it has proposed its holds, or else its commit.
+    async fn cancel_transaction(node: &mut TestNode, commits: bool) {
+        let mut view = split_view();
+        view.groups.iter_mut().for_each(|group| group.replicas = vec![(ReplicaId(1), NodeId(1), true)]);
+        node.consensus_sends(&FromConsensus::View(Box::new(view)));
+        let success = vec![Op::Delete { key: "a".into() }, Op::Delete { key: "z".into() }];
+        let transaction = Transaction { txn: Txn { success, ..Txn::default() }, ..Transaction::default() };
+        let held = Outcome::Held(Box::new(Held {
+            deadline: Revision(1),
+            succeeded: true,
+            success: Branch::Done(vec![OpResult::Delete { deleted: true }]),
+            failure: Branch::Done(Vec::new()),
+        }));
+        let (router, mut holds) = (node.router.clone(), 0);
+        let mut request = Box::pin(router.transact_across("txn", &transaction, || ready(Ok(())), later()));
+        while holds < 2 {
+            let (call, command) = node.next_proposal(request.as_mut()).await;
+            match decode::<Command>(&command).unwrap() {
+                Command::OpenSession { .. } => node.respond_to_proposal(call, Ok(&Outcome::SessionOpen)),
+                Command::Hold(_) if commits => node.respond_to_proposal(call, Ok(&held)),
+                Command::Hold(_) => holds += 1,
+                Command::Commit(_) => return,
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn txn_10_a_cancelled_transaction_releases_its_holds_unless_it_may_have_committed() {
+        let mut node = TestNode::new(Default::default());
+        cancel_transaction(&mut node, false).await;
+        for _ in 0..2 {
+            let (_, command) = node.next_proposal(pin!(pending::<()>())).await;
+            assert!(matches!(decode::<Command>(&command).unwrap(), Command::Release { .. }));
+        }
+        cancel_transaction(&mut node, true).await;
+        tokio::task::yield_now().await;
+        assert!(node.has_no_call(), "TXN-10");
+    }
 }

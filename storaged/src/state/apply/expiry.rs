@@ -445,7 +445,8 @@ pub(super) fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Resu
                         expiry_elsewhere::report_lease(batch, id)?;
                         now_ms.saturating_add(expiry_elsewhere::RETRY_MS)
                     }
-                    Progress::Done | Progress::Deferred | Progress::Held => lease.check_ms.min(now_ms),
+                    Progress::Held => now_ms.saturating_add(HELD_RETRY_MS),
+                    Progress::Done | Progress::Deferred => lease.check_ms.min(now_ms),
                 };
                 add_due(batch, lease.check_ms, Due::Lease(id));
                 batch.put(keys::lease(id), &lease)?;
@@ -534,8 +535,8 @@ fn check_lease(batch: &mut Batch, id: u64, history_bytes_max: Option<u64>) -> Re
     if lease.has_expired.is_none() && shared_leases::begin_ending(batch, id, &lease, Ending::Expired)? {
         return Ok(true);
     }
-    // A lease that has ended stays due instead, so that its revocation waits for the remaining keys.
-    if lease.has_expired.is_none() && conflicts::check_ending(batch, id)?.is_some() {
+    // TXN-2: the lease makes way for other expiries while one of its keys is held.
+    if conflicts::check_ending(batch, id)?.is_some() {
         return check_again(batch, id, lease, retry_ms);
     }
     lease.has_expired.get_or_insert(true);

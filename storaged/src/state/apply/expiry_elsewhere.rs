@@ -12,8 +12,10 @@ use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{Item, OpResult};
 use mareedb_ipc::wire::stable::expiry::Expiry;
 
-/// The delay after which a key is reported again. Other keys expire in the meantime.
+/// The shortest delay after which a key is reported again. Other keys expire in the meantime.
 pub(super) const RETRY_MS: u64 = 500;
+/// The longest such delay. It grows while a key is overdue, so that a lost partition does not fill this one's log.
+const RETRY_MS_MAX: u64 = 5_000;
 /// Limits on the keys that one entry reports. The first may be larger.
 const KEYS_MAX: usize = if cfg!(test) { 2 } else { 256 };
 const BYTES_MAX: usize = 1 << 20;
@@ -84,7 +86,9 @@ pub(super) fn report_lease(batch: &mut Batch, lease: u64) -> Result<(), StoreErr
 
 /// Moves the `x` pair of a reported key with a TTL into the future. A `y` pair records where it is.
 pub(super) fn postpone(batch: &mut Batch, key: &[u8], at_ms: u64) -> Result<(), StoreError> {
-    let later_ms = batch.state.extension.clock_ms.saturating_add(RETRY_MS);
+    let now_ms = batch.state.extension.clock_ms;
+    let due_ms = write::current(batch, key)?.and_then(|version| version.expiry).map_or(now_ms, |expiry| expiry.due_ms);
+    let later_ms = now_ms.saturating_add((now_ms.saturating_sub(due_ms) / 4).clamp(RETRY_MS, RETRY_MS_MAX));
     expiry::remove_due(batch, at_ms, Due::Key(key));
     expiry::add_due(batch, later_ms, Due::Key(key));
     batch.put(keys::postponed(key), &later_ms)

@@ -143,6 +143,31 @@ fn a_key_with_a_target_elsewhere_is_reported_until_a_transaction_has_expired_it(
 }
 
 #[test]
+fn a_key_that_stays_overdue_is_reported_less_often() {
+    let mut node = split_node();
+    node.write(CHILD, expiring("x", TTL, Some("a")));
+    let reports = |node: &mut Node| (0..20).filter(|_| !reported(node.expire_in(CHILD, 500)).is_empty()).count();
+    assert!(reports(&mut node) > 8);
+    node.expire_in(CHILD, 15_000);
+    assert_eq!(reports(&mut node), 2);
+}
+
+#[test]
+fn an_ended_lease_with_a_held_key_makes_way_for_other_expiries() {
+    let mut node = split_node();
+    let lease = node.grant_shared(1_000);
+    assert!(node.attach("x", lease, None));
+    node.write(CHILD, expiring("y", TTL, None));
+    node.hold(CHILD, part(1, get("x")));
+    node.write(CHILD, Op::ExpireLeases { leases: vec![lease] });
+    assert_eq!(node.expire_in(CHILD, 2_000), OpResult::Expire { more: false });
+    assert_eq!((node.get("x").is_some(), node.get("y")), (true, None));
+    node.commit(CHILD, 1);
+    node.expire_in(CHILD, 10);
+    assert_eq!(node.get("x"), None);
+}
+
+#[test]
 fn a_lease_ends_only_after_its_keys_with_targets_elsewhere() {
     let mut node = split_node();
     let lease = node.grant();

@@ -148,7 +148,7 @@ impl Attempt<'_> {
             exclusive: part.is_exclusive,
             waits: self.waits(),
             is_expiry: self.transaction.is_expiry,
-            ignores_quota: self.transaction.ignores_quota,
+            ignores_quota: self.transaction.ignores_quota || !part.adds_data,
         };
         Proposal { group: self.partitions[at].group, command: Command::Hold(Box::new(hold)) }
     }

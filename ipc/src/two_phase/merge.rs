@@ -83,9 +83,10 @@ impl MergedBranch {
                         None => result,
                     });
                 }
-                (Role::Collision, OpResult::Get { item: Some(_) }) => {
+                (Role::Collision | Role::DeletedDestination(_), OpResult::Get { item: Some(_) }) => {
                     return self.reject(group, "a key is written twice".into());
                 }
+                (Role::DeletedDestination(index), _) => self.results[index] = Some(OpResult::Delete { deleted: false }),
                 (Role::Collision | Role::Hidden, _) => {}
             }
         }

@@ -2,7 +2,7 @@
 //!
 //! A part is an ordinary transaction, with the comparisons and operations in their original order. A range is clipped
 //! to each partition. A take that crosses a boundary first only reads its candidates, and gets its delete and its put
-//! once the first of them is known.
+//! once the first of them is known. So do all later takes, because what they find depends on it.
 
 use crate::wire::GroupId;
 use crate::wire::stable::command::{Item, Move, Op, Take, Txn};
@@ -38,6 +38,8 @@ pub(super) enum Role {
     Hidden,
     /// It reads the destination of a take. If that key exists, the branch writes it twice.
     Collision,
+    /// Like `Collision`, but replaces the client's delete with this index. Deleting an absent key is not a write.
+    DeletedDestination(usize),
 }
 
 /// One partition's share of a transaction.
@@ -48,6 +50,8 @@ pub(super) struct Part {
     pub(super) roles: [Vec<Role>; 2],
     /// Whether the part may still get writes, so that it must not share the keys that it reads.
     pub(super) is_exclusive: bool,
+    /// Whether the quota applies. As on a single partition, it never stops a key from moving within the partition.
+    pub(super) adds_data: bool,
 }
 
 pub(super) fn branches(txn: &Txn) -> [&[Op]; 2] {
@@ -99,6 +103,14 @@ pub(super) fn destination(take: &Take, item: &Item) -> Option<Bytes> {
     Some([&take.to.as_ref()?.prefix[..], rest].concat().into())
 }
 
+/// Returns whether one of the `ops` after `index` is a take that is known to move its item to `key`.
+fn is_later_destination(key: &Bytes, ops: &[Op], index: usize, progress: &Progress) -> bool {
+    progress.taken.range(index..).any(|(at, item)| match (&ops[*at], item) {
+        (Op::Take(take), Some(item)) => destination(take, item).as_ref() == Some(key),
+        _ => false,
+    })
+}
+
 /// Returns the position of the partition of `key` among sorted partitions.
 pub(super) fn position(partitions: &[Partition], key: &[u8]) -> usize {
     partitions.partition_point(|partition| partition.range.start[..] <= *key).saturating_sub(1)
@@ -116,11 +128,12 @@ pub(super) fn divide(txn: &Txn, partitions: &[Partition], progress: &Progress) -
             continue;
         }
         division.branch = branch;
-        let mut is_next_take = true;
+        let (mut is_next_take, mut divides_takes) = (true, false);
         for (index, op) in ops.iter().enumerate() {
             let role = Role::Result(index);
+            divides_takes |= matches!(op, Op::Take(take) if !division.is_in_one_partition(take));
             match op {
-                Op::Take(take) if !division.is_in_one_partition(take) => match progress.taken.get(&index) {
+                Op::Take(take) if divides_takes => match progress.taken.get(&index) {
                     Some(Some(item)) => division.add_move(take, item, &ops[..index]),
                     Some(None) => division.add_lease_check(take),
                     None => {
@@ -128,6 +141,9 @@ pub(super) fn divide(txn: &Txn, partitions: &[Partition], progress: &Progress) -
                         division.add_candidates(take, role, std::mem::take(&mut is_next_take));
                     }
                 },
+                Op::Delete { key } if is_later_destination(key, ops, index, progress) => {
+                    division.add(Op::Get { key: key.clone() }, Role::DeletedDestination(index))
+                }
                 Op::Range { start, end, limit } => {
                     division.add_clipped(start, end, role, |start, end| Op::Range { start, end, limit: *limit })
                 }
@@ -164,6 +180,7 @@ impl Division<'_> {
     fn add(&mut self, op: Op, role: Role) {
         let at = op.keys().map_or(0, |(key, _)| position(self.partitions, key));
         let part = &mut self.parts[at];
+        part.adds_data |= role != Role::Hidden && matches!(op, Op::Put { .. } | Op::PutExpiring { .. });
         let ops = if self.branch == 0 { &mut part.txn.success } else { &mut part.txn.failure };
         ops.push(op);
         part.roles[self.branch].push(role);
@@ -206,6 +223,8 @@ impl Division<'_> {
     fn add_move(&mut self, take: &Take, item: &Item, earlier: &[Op]) {
         self.add(Op::Delete { key: item.key.clone() }, Role::Hidden);
         let Some((to, key)) = take.to.as_ref().zip(destination(take, item)) else { return };
+        let at = position(self.partitions, &key);
+        self.parts[at].adds_data |= at != position(self.partitions, &item.key);
         // A range deletion spares a key that a later put names, but not the destination of a take.
         let deletes_key = |op: &Op| match op {
             Op::DeleteRange { start, end, .. } => *start <= key && (end.is_empty() || key < *end),

@@ -31,6 +31,11 @@ fn put(key: &'static str) -> Op {
     Op::Put { key: key.into(), value: "v".into() }
 }
 
+fn take(start: &'static str, end: &'static str, prefix: &'static str) -> Op {
+    let to = Some(Move { prefix: prefix.into(), lifetime: None, puts_back: false });
+    Op::Take(Box::new(Take { start: start.into(), end: end.into(), order: Order::Key, to }))
+}
+
 fn item(key: &'static str, revision: Revision) -> Item {
     let (key, value, by) = (key.into(), "v".into(), String::new());
     Item { key, value, create_revision: revision, mod_revision: revision, version: 1, expiry: None, by }
@@ -215,6 +220,47 @@ fn a_take_holds_its_range_and_then_moves_the_first_key() {
     assert_eq!((commit.deadline, commit.writers), (Revision(90), vec![GroupId(2), GroupId(3)]));
     let taken = OpResult::Take { item: Some(job), moved_to: Some("x1".into()) };
     assert_eq!(committed(&mut coordinator).results, [taken, OpResult::Take { item: None, moved_to: None }]);
+}
+
+#[test]
+fn a_take_within_a_partition_waits_for_an_earlier_one_across_a_boundary() {
+    // If it ran at once, it would find the first take's key, and could collide with the put.
+    let txn = transaction(vec![put("a1"), take("l", "m", "x"), take("l", "m", "a")]);
+    let (_, step) = start(&txn, Acquisition::Parallel);
+    assert_eq!(holds(step)[&1].part.success[2], Op::Range { start: "l".into(), end: "m".into(), limit: 0 });
+}
+
+#[test]
+fn a_take_may_write_a_key_whose_deletion_found_nothing() {
+    let (txn, job) = (transaction(vec![Op::Delete { key: "x1".into() }, take("l", "m", "x")]), item("l1", Revision(2)));
+    for existing in [None, Some(item("x1", Revision(1)))] {
+        let (mut coordinator, _) = start(&txn, Acquisition::Parallel);
+        let (found, deleted) = (range(std::slice::from_ref(&job), false), existing.is_some());
+        let first = [(1, held(80, vec![found])), (3, held(80, vec![OpResult::Delete { deleted }]))];
+        assert_eq!(holds(respond(&mut coordinator, first))[&3].part.success, [Op::Get { key: "x1".into() }, put("x1")]);
+        let moved = vec![OpResult::Get { item: existing }, OpResult::Put];
+        let second = [(1, held(90, vec![OpResult::Delete { deleted: true }])), (3, held(90, moved))];
+        let step = respond(&mut coordinator, second);
+        if deleted {
+            assert!(matches!(end(step).1, End::Rejected(_)));
+        } else {
+            commit(step);
+            assert_eq!(committed(&mut coordinator).results[0], OpResult::Delete { deleted: false });
+        }
+    }
+}
+
+#[test]
+fn the_quota_applies_to_puts_and_to_keys_that_move_in_from_another_partition() {
+    let both = transaction(vec![put("a"), put("x")]);
+    assert!(holds(start(&both, Acquisition::Parallel).1).values().all(|hold| !hold.ignores_quota));
+    let txn = transaction(vec![take("l", "n", "active/")]);
+    for (key, source, other) in [("l1", 1, 2), ("m1", 2, 1)] {
+        let (mut coordinator, _) = start(&txn, Acquisition::Parallel);
+        let (found, none) = (range(&[item(key, Revision(2))], false), range(&[], false));
+        let step = respond(&mut coordinator, [(source, held(80, vec![found])), (other, held(80, vec![none]))]);
+        assert_eq!(holds(step)[&1].ignores_quota, source == 1);
+    }
 }
 
 #[test]

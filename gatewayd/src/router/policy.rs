@@ -93,7 +93,7 @@ impl Router {
     }
 
     pub(super) async fn follow_views(&self) {
-        let mut views = self.calls.watch_view();
+        let (mut views, mut policies) = (self.calls.watch_view(), self.access.subscribe());
         loop {
             let view = views.borrow_and_update().clone();
             if let Some(view) = view {
@@ -110,16 +110,23 @@ impl Router {
                 let may_have_users = has_users || mode == TlsMode::Required;
                 self.access.set_may_change_elsewhere(may_have_users && !view.is_alone() && !self.is_bft());
                 // Without TLS, only a single-node cluster can have users (ACCESS-3). In BFT mode each node has its own
-                // users. The etcd accounts are enabled only once every member has seen them.
-                let has_none =
-                    mode == TlsMode::Off && !has_users && ((is_read && has_others) || view.forming.is_some());
+                // users. ACCESS-2: the etcd accounts need no TLS, and the records of a member that has just started or
+                // joined may predate them.
+                let is_open = mode == TlsMode::Off && !has_users && !self.config.etcd.enabled;
+                let has_none = is_open && ((is_read && has_others) || view.forming.is_some());
                 if (if self.is_bft() { is_read } else { has_none })
                     && self.access.policy(ReadConsistency::Linearizable).is_none()
                 {
                     self.access.confirm(Instant::now());
                 }
             }
-            if views.changed().await.is_err() {
+            // The leader may report the first account before the local records have it.
+            let changed = tokio::select! {
+                biased;
+                changed = views.changed() => changed,
+                changed = policies.changed() => changed,
+            };
+            if changed.is_err() {
                 return;
             }
         }

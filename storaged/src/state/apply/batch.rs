@@ -145,6 +145,11 @@ impl<'a> Batch<'a> {
         self.spilled.get_or_insert_with(|| LargeBatch::new(&self.base)).add(std::mem::take(&mut self.history))
     }
 
+    /// Returns whether the batch has written or removed a tree key. It must not have been spilled.
+    pub(super) fn has_changed(&self, key: &[u8]) -> bool {
+        self.changes.contains_key(key)
+    }
+
     /// Returns the value of a tree key. Sessions and their outcomes cannot be read this way.
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         if let Some(change) = self.changes.get(key) {

@@ -121,8 +121,22 @@ impl BulkDelete {
     }
 }
 
-/// Commits the writes of an etcd entry, including its bulk deletes. If it has any, it must be the last of its batch.
+/// Commits the writes of an etcd entry. If they do not fit in memory, it must be the last of its batch.
 pub(super) fn commit(batch: &mut Batch) -> Result<(), StoreError> {
+    let mut unheld = batch.written.unheld.take().unwrap_or_default();
+    commit_ranges(batch)?;
+    // Parts that arrive in key order need no merge.
+    unheld.sort_unstable();
+    for (history, current) in unheld {
+        let raw = batch.base().get(&current)?;
+        batch.add_history(history, raw.ok_or_else(|| StoreError::Damaged("a replaced version is missing".into()))?);
+        batch.spill()?;
+    }
+    Ok(())
+}
+
+/// Commits the writes of an entry together with its bulk deletes.
+fn commit_ranges(batch: &mut Batch) -> Result<(), StoreError> {
     if batch.written.bulk.ranges.is_empty() {
         batch.commit_writes();
         return Ok(());

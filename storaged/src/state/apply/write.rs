@@ -31,8 +31,8 @@ const NATIVE_LIMITS: UnnamedLimits = UnnamedLimits { keys: 4096, key_bytes: 1 <<
 /// Below format level 5, these also limit an etcd delete, which clients cannot divide into parts.
 const ETCD_LIMITS: UnnamedLimits = UnnamedLimits { keys: 100_000, key_bytes: 16 << 20, value_bytes: 128 << 20 };
 
-/// From format level 5, the size of the replaced versions at which an etcd request may put no further key.
-const REPLACED_BYTES_MAX: usize = if cfg!(test) { 8 << 20 } else { 128 << 20 };
+/// From format level 5, the size of the replaced versions that an etcd request holds in memory.
+const REPLACED_BYTES_HELD: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
 
 /// The cause of a change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +75,9 @@ pub(super) struct WriteSet {
     pub(super) writes: Vec<KeyWrite>,
     /// The ranges that are deleted when the entry is committed.
     pub(super) bulk: BulkDeletes,
+    /// The replaced versions that are read again when the entry is committed, each as its tree key in the history and
+    /// in the batch's base. If this is `None`, all of them are held in memory.
+    pub(super) unheld: Option<Vec<(Vec<u8>, Vec<u8>)>>,
     /// The position of each key's last write in `writes`. It is filled lazily, because most entries never query it.
     keys: BTreeMap<Bytes, usize>,
     /// The number of `writes` that `keys` covers.
@@ -124,14 +127,7 @@ impl WriteSet {
             || self.superseded_bytes >= self.limits.value_bytes
     }
 
-    /// Returns whether the versions that the entry has replaced take too much memory for a further put. That never
-    /// happens within the 128 operations of a transaction that is not nested.
-    pub(super) fn has_replaced_too_much(&self) -> bool {
-        self.writes.len() >= 128 && self.superseded_bytes >= REPLACED_BYTES_MAX
-    }
-
-    /// Returns whether further deletes should be bulk deletes. This affects an outcome only through
-    /// [`WriteSet::has_replaced_too_much`], towards which bulk deletes do not count.
+    /// Returns whether further deletes should be bulk deletes. This does not affect any outcome.
     pub(super) fn is_large(&self) -> bool {
         self.writes.len() >= if cfg!(test) { 4 } else { 4096 } || self.key_bytes + self.superseded_bytes >= 4 << 20
     }
@@ -139,6 +135,7 @@ impl WriteSet {
     pub(super) fn clear(&mut self) {
         self.writes.clear();
         self.bulk = BulkDeletes::default();
+        self.unheld = None;
         self.keys.clear();
         self.indexed = 0;
         self.put_on_expiry.clear();
@@ -358,12 +355,23 @@ fn supersede(
     // (SM-13). Releases before format level 1 support only individual removal.
     if has_level && raw.len() < large_bytes() {
         let history = keys::superseded(key, old.modified, revision);
-        batch.add_history(history, raw.clone());
+        add_replaced(batch, history, key, raw);
         return Ok(true);
     }
     let history = keys::history(key, old.modified);
     let garbage = if has_level { records::LARGE } else { &[] };
     batch.add_history(keys::garbage(revision, &history), Bytes::from_static(garbage));
-    batch.add_history(history, raw.clone());
+    add_replaced(batch, history, key, raw);
     Ok(false)
+}
+
+/// Adds a key's current version `raw` to the history. A small request can replace more versions than fit in memory.
+fn add_replaced(batch: &mut Batch, history: Vec<u8>, key: &[u8], raw: &Bytes) {
+    let current = (batch.written.superseded_bytes > REPLACED_BYTES_HELD).then(|| keys::current(key));
+    let current = current.filter(|current| !batch.has_changed(current));
+    if let Some((unheld, current)) = batch.written.unheld.as_mut().zip(current) {
+        unheld.push((history, current));
+    } else {
+        batch.add_history(history, raw.clone());
+    }
 }

@@ -33,6 +33,10 @@ const RESULT_BYTES: usize = 16;
 const HELD_RESULT_BYTES: usize = 16 << 10;
 /// Maximum size of an item in etcd's encoding, without its key and value.
 const RESPONSE_ITEM_BYTES: u64 = 56;
+/// The size of the values that puts with `ignore_value` may copy. New versions stay in memory until they are committed.
+const COPIED_BYTES_MAX: usize = if cfg!(test) { 8 << 20 } else { 128 << 20 };
+/// The number of such puts that is allowed in any case, because a transaction that is not nested can have that many.
+const COPIES_ALLOWED: usize = 128;
 
 pub(super) fn execute(
     batch: &mut Batch,
@@ -45,6 +49,7 @@ pub(super) fn execute(
     check(batch, results.iter().map(|(index, _)| &steps[*index]), restriction)?;
     let (quota, before) = (context.rules.quota_bytes, batch.state.data_bytes);
     let run_all = |batch: &mut Batch| {
+        batch.written.unheld = budget.is_scaled.then(Vec::new);
         for (index, result) in &mut results {
             if let StepResult::Keys(_) = result {
                 *result = run(batch, &steps[*index], &mut budget)?;
@@ -86,6 +91,8 @@ struct Budget {
     response_bytes: u64,
     /// Size of the data that bulk deletes will remove.
     bulk_bytes: u64,
+    /// The number and size of the values that puts have copied from the versions that they replace.
+    copied: (usize, usize),
 }
 
 impl Budget {
@@ -280,12 +287,14 @@ fn put(
     previous: bool,
     budget: &mut Budget,
 ) -> Result<Selected, Failure> {
-    // The replaced versions stay in memory until the entry is committed, on every member and after every restart.
-    if budget.is_scaled && batch.written.has_replaced_too_much() {
-        return Err(Rejection::TooLarge.into());
-    }
     let is_deleted = check_put(batch, key, budget)?;
     let old = if previous || value.is_none() || lease.is_none() { get(batch, key)? } else { None };
+    if let Some(old) = old.as_ref().filter(|_| value.is_none() && budget.is_scaled) {
+        budget.copied = (budget.copied.0 + 1, budget.copied.1 + old.value.len());
+        if budget.copied.0 > COPIES_ALLOWED && budget.copied.1 > COPIED_BYTES_MAX {
+            return Err(Rejection::TooLarge.into());
+        }
+    }
     let value = value.or(old.as_ref().map(|old| &old.value)).ok_or(Rejection::KeyNotFound)?;
     let lease = lease.or(old.as_ref().map(lease_of)).ok_or(Rejection::KeyNotFound)?;
     let expiry = (lease != 0).then(|| Box::new(Expiry { lease, ..Expiry::default() }));

@@ -411,14 +411,23 @@ fn scale_checks_detect_planted_faults() {
 }
 
 #[test]
-fn a_wide_transaction_overwrites_only_as_much_as_memory_allows() {
+fn a_wide_transaction_overwrites_more_than_it_holds_in_memory() {
     let mut space = Space::at_level(SCALE_LEVEL);
     for key in 0..129 {
-        space.steps([put_bytes(key, 70_000, 0)]).unwrap();
+        space.steps([put_bytes(key, 70_000 + key, 0)]).unwrap();
     }
+    // Only copies of the old values are limited.
+    let copy = |key| Step::Put { key: name(key), value: None, lease: Some(0), previous: false };
     let revision = space.revision();
-    assert_eq!(space.steps((0..129).map(|key| put_bytes(key, 1, 0))), Err(Rejection::TooLarge));
-    // The rejected request has changed nothing, and the limit applies neither to 128 puts nor to small values.
-    assert_eq!(space.steps((0..128).map(|key| put_bytes(key, 1, 0))), Ok(revision + 1));
+    assert_eq!(space.steps((0..129).map(copy)), Err(Rejection::TooLarge));
+    assert_eq!(space.steps((0..128).map(copy)), Ok(revision + 1));
     assert_eq!(space.steps((0..200).map(|key| put_bytes(key, 1, 0))), Ok(revision + 2));
+    for key in 0..129 {
+        let bytes_at = |revision| {
+            let page = space.scan(scan(Span::new(name(key), Bytes::new()), revision, 1, false)).unwrap();
+            page.page.items[0].value.len() as u64
+        };
+        assert_eq!([revision, revision + 1, revision + 2].map(bytes_at), [70_000 + key, 70_000 + key, 1]);
+    }
+    assert_eq!([revision + 1, revision + 2].map(|revision| space.count(revision)), [129, 200].map(Some));
 }

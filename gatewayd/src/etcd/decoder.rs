@@ -113,6 +113,8 @@ impl Decoder {
             let mut size = Size::default();
             if self.method == TXN {
                 size.add_txn(message, self.elements_max, DEPTH_MAX).ok_or(DecodeError::TooManyOperations)?;
+            } else if REQUEST_LIMIT.is_exceeded_by(message) {
+                return Err(DecodeError::Malformed(format!("it has more than {} elements", REQUEST_LIMIT.max)));
             } else if message.len() > SMALL_BYTES && RANGES.contains(&self.method) {
                 size.add_key(message, nested_txn::KEY);
             }
@@ -197,6 +199,18 @@ mod tests {
         assert_eq!(check(&flood), Ok(()));
         assert_eq!(check(&txn_of(Request::RequestPut(put))), Ok(()));
         assert_eq!(check(&txn_of(Request::RequestTxn(flood))), Err(DecodeError::TooManyOperations));
+    }
+
+    #[test]
+    fn the_elements_of_other_requests_are_counted_too() {
+        for (count, is_accepted) in [(REQUEST_LIMIT.max, true), (REQUEST_LIMIT.max + 1, false)] {
+            let mut decoder = Decoder::new(Format::Grpc, "/etcdserverpb.Cluster/MemberAdd", None, 1 << 20);
+            // Each pair of bytes is an empty URL.
+            decoder.push(&[0]);
+            decoder.push(&u32::try_from(2 * count).unwrap().to_be_bytes());
+            decoder.push(&[0x0a_u8, 0].repeat(count));
+            assert_eq!(decoder.next_message().is_ok(), is_accepted);
+        }
     }
 
     #[test]

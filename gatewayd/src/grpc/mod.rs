@@ -31,12 +31,12 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use mareedb_api::v1::auth_server::{Auth, AuthServer};
 use mareedb_api::v1::backups_server::{Backups, BackupsServer};
-use mareedb_api::v1::cluster_server::ClusterServer;
+use mareedb_api::v1::cluster_server::{Cluster, ClusterServer};
 use mareedb_api::v1::kv_server::{Kv, KvServer};
 use mareedb_api::v1::leases_server::LeasesServer;
 use mareedb_api::v1::locks_server::LocksServer;
 use mareedb_api::v1::node_server::{Node, NodeServer};
-use mareedb_api::v1::partitioning_server::PartitioningServer;
+use mareedb_api::v1::partitioning_server::{Partitioning, PartitioningServer};
 use mareedb_api::v1::trust_server::TrustServer;
 use mareedb_api::v1::vitals_server::{Vitals, VitalsServer};
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -107,6 +107,8 @@ pub(crate) fn routes(
     let read_backup = limited!(handlers, decoding::BACKUP_LIMIT, Backups::read);
     let restore = limited!(handlers, decoding::BACKUP_LIMIT, Backups::restore);
     let change_users = limited!(handlers, decoding::POLICY_LIMIT, Auth::change);
+    let set_guard = limited!(handlers, decoding::REQUEST_LIMIT, Cluster::set_guard);
+    let move_partition = limited!(handlers, decoding::REQUEST_LIMIT, Partitioning::r#move);
     let watch = axum::routing::any(move |request| watch::serve(handlers, request));
     builder
         .routes()
@@ -118,6 +120,8 @@ pub(crate) fn routes(
         .route("/mareedb.v1.Backups/Read", read_backup)
         .route("/mareedb.v1.Backups/Restore", restore)
         .route("/mareedb.v1.Auth/Change", change_users)
+        .route("/mareedb.v1.Cluster/SetGuard", set_guard)
+        .route("/mareedb.v1.Partitioning/Move", move_partition)
         .into()
 }
 

@@ -74,9 +74,14 @@ fn count(bytes: &[u8], depth: u32) -> usize {
 }
 
 impl ElementLimit {
+    /// Returns whether an encoded message has too many elements.
+    pub(crate) fn is_exceeded_by(self, bytes: &[u8]) -> bool {
+        bytes.len() / 2 > self.max && count(bytes, self.depth) > self.max
+    }
+
     /// Decodes a message, or rejects it if it exceeds this limit.
     pub(crate) fn decode<M: Message + Default>(self, bytes: Bytes) -> Result<M, ApiError> {
-        if bytes.len() / 2 > self.max && count(&bytes, self.depth) > self.max {
+        if self.is_exceeded_by(&bytes) {
             return Err(too_many(self.code, self.max));
         }
         M::decode(bytes).map_err(|error| ApiError::bad_request(error.to_string()))

@@ -380,6 +380,21 @@ async fn a_backup_request_with_too_many_elements_is_rejected_before_it_is_decode
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_admin_request_with_too_many_elements_is_rejected_before_it_is_decoded() {
+    use mareedb_api::v1::{self, cluster_client::ClusterClient, partitioning_client::PartitioningClient};
+    let testbed = one_node().await;
+    let url = format!("http://{}", testbed.cluster.nodes[0].grpc());
+    let guard = v1::GuardRequest { keys: vec![Vec::<u8>::new().into(); 20_000], ..Default::default() };
+    let recovery = v1::MoveRequest { lost: vec![String::new(); 20_000], ..Default::default() };
+    for failure in [
+        ClusterClient::connect(url.clone()).await.unwrap().set_guard(guard).await.unwrap_err(),
+        PartitioningClient::connect(url).await.unwrap().r#move(recovery).await.unwrap_err(),
+    ] {
+        assert!(failure.message().contains("16384 elements"), "{failure:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_transfer_completes_before_it_responds() {
     let testbed = healthy_three().await;
     let transfer = async |index: usize, query: &str| {

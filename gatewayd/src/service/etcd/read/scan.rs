@@ -11,6 +11,7 @@ use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::Item;
 use mareedb_ipc::wire::stable::etcd::{PageQuery, Selection, Span, Step, lease_of};
 use mareedb_ipc::wire::stable::expiry::Expiry;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The number of times that one fetch compares a key with a deleted span. It blocks its thread meanwhile.
@@ -55,6 +56,28 @@ pub(crate) struct ExecutedSteps {
     puts: Vec<(Bytes, usize)>,
     /// The spans that were deleted, each with the index of its step, in that order.
     deletes: Vec<(Span, usize)>,
+    /// For the keys from each boundary to the next, the index of the first step that deleted them.
+    first_deletes: Vec<(Bytes, Option<usize>)>,
+}
+
+/// Builds [`ExecutedSteps::first_deletes`].
+fn first_deletes(deletes: &[(Span, usize)]) -> Vec<(Bytes, Option<usize>)> {
+    let mut edges = Vec::new();
+    for (span, index) in deletes.iter().filter(|(span, _)| span.contains(&span.start)) {
+        edges.push((&span.start, *index));
+        edges.extend((!span.end.is_empty()).then_some((&span.end, *index)));
+    }
+    edges.sort_unstable();
+    let (mut open, mut firsts) = (BTreeSet::new(), Vec::new());
+    for at_boundary in edges.chunk_by(|a, b| a.0 == b.0) {
+        for (_, index) in at_boundary {
+            if !open.remove(index) {
+                open.insert(*index);
+            }
+        }
+        firsts.push((at_boundary[0].0.clone(), open.first().copied()));
+    }
+    firsts
 }
 
 impl ExecutedSteps {
@@ -68,7 +91,7 @@ impl ExecutedSteps {
             }
         }
         puts.sort_unstable();
-        ExecutedSteps { steps, puts, deletes }
+        ExecutedSteps { steps, puts, first_deletes: first_deletes(&deletes), deletes }
     }
 }
 
@@ -94,35 +117,36 @@ enum Effect {
 }
 
 impl Earlier {
-    /// Returns the effect on `start`, and the next key on which the effect may be different.
-    fn effect_from(&self, start: &Bytes) -> (Effect, Option<Bytes>) {
-        let ExecutedSteps { puts, deletes, .. } = &*self.executed;
-        let following = &puts[puts.partition_point(|(key, _)| key < start)..];
-        let next_put = following.iter().find(|(_, index)| *index < self.count);
+    /// Returns the effect on `start`, and the next key on which the effect may be different. It looks no further than
+    /// `end`, unless that is empty.
+    fn effect_from(&self, start: &Bytes, end: &Bytes) -> (Effect, Option<Bytes>) {
+        let ExecutedSteps { puts, deletes, first_deletes, .. } = &*self.executed;
+        let following = puts[puts.partition_point(|(key, _)| key < start)..].iter();
+        let next_put =
+            following.take_while(|(key, _)| end.is_empty() || key < end).find(|(_, index)| *index < self.count);
+        let (passed, ahead) = first_deletes.split_at(first_deletes.partition_point(|(key, _)| key <= start));
+        let first_delete = passed.last().and_then(|(_, first)| *first);
         // A request puts a key only once.
         if let Some(&(_, index)) = next_put.filter(|(key, _)| key == start) {
-            let mut deleted_at = deletes.iter().filter(|(span, _)| span.contains(start)).map(|(_, at)| *at).peekable();
-            let was_deleted = deleted_at.peek().is_some_and(|at| *at < index);
-            let effect = match deleted_at.find(|at| *at > index) {
+            let was_deleted = first_delete.is_some_and(|at| at < index);
+            let deleted_at = if was_deleted {
+                deletes.iter().find(|(span, at)| *at > index && span.contains(start)).map(|(_, at)| *at)
+            } else {
+                first_delete
+            };
+            let effect = match deleted_at {
                 None => Effect::Put,
                 Some(at) if at < self.count => Effect::Deleted,
                 Some(_) => Effect::Transient { index, was_deleted },
             };
             return (effect, Some(next_key(start)));
         }
-        let (mut effect, mut end) = (Effect::Unchanged, next_put.map(|(key, _)| key));
-        for (span, _) in deletes.iter().take_while(|(_, at)| *at < self.count) {
-            let boundary = if span.contains(start) {
-                effect = Effect::Deleted;
-                &span.end
-            } else {
-                &span.start
-            };
-            if boundary > start && end.is_none_or(|end| boundary < end) {
-                end = Some(boundary);
-            }
-        }
-        (effect, end.cloned())
+        let is_earlier = |first: Option<usize>| first.is_some_and(|at| at < self.count);
+        let (is_deleted, next_put) = (is_earlier(first_delete), next_put.map(|(key, _)| key));
+        let end = next_put.unwrap_or(end);
+        let mut ahead = ahead.iter().take_while(|(key, _)| end.is_empty() || key < end);
+        let boundary = ahead.find(|(_, first)| is_earlier(*first) != is_deleted).map(|(key, _)| key);
+        (if is_deleted { Effect::Deleted } else { Effect::Unchanged }, boundary.or(next_put).cloned())
     }
 }
 
@@ -208,7 +232,7 @@ impl Scan {
     }
 
     fn effect_from(&self, start: &Bytes) -> (Effect, Option<Bytes>) {
-        self.earlier.as_ref().map_or((Effect::Unchanged, None), |earlier| earlier.effect_from(start))
+        self.earlier.as_ref().map_or((Effect::Unchanged, None), |earlier| earlier.effect_from(start, &self.end))
     }
 
     /// Reads keys on which the earlier steps had the same effect.
@@ -306,5 +330,27 @@ impl Scan {
         // The keys replace the span, whose bounds could make the query too large.
         let span = Span { start: Bytes::new(), end: Bytes::new() };
         self.read_run(snapshot, (span, keys, effect), Wanted { limit: u64::MAX, keys_only, counts: false }, true).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_ends_where_the_earlier_deletes_start_or_stop_covering_keys() {
+        let spans = [("c", "e"), ("g", "h"), ("b", "d"), ("f", "a"), ("e", "f"), ("d", "i"), ("k", ""), ("j", "m")];
+        let spans = spans.map(|(start, end)| Span { start: start.into(), end: end.into() });
+        let steps = spans.iter().map(|span| Step::Delete { span: span.clone(), previous: true });
+        let executed = Arc::new(ExecutedSteps::new(steps.collect()));
+        let keys = Vec::from_iter((b'a'..=b'n').map(|letter| Bytes::from(vec![letter])));
+        for count in 0..=spans.len() {
+            let is_deleted = |key: &Bytes| spans[..count].iter().any(|span| span.contains(key));
+            for (at, key) in keys.iter().enumerate() {
+                let (effect, end) = Earlier { executed: executed.clone(), count }.effect_from(key, &Bytes::new());
+                assert_eq!(effect == Effect::Deleted, is_deleted(key), "{key:?} after {count} steps");
+                assert_eq!(end.as_ref(), keys[at..].iter().find(|next| is_deleted(next) != is_deleted(key)));
+            }
+        }
     }
 }

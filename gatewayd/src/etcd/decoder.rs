@@ -214,6 +214,14 @@ mod tests {
     }
 
     #[test]
+    fn a_transaction_is_wide_because_of_its_operations_and_not_its_values() {
+        let flood = pb::TxnRequest { success: vec![pb::RequestOp::default(); 2_000], ..Default::default() };
+        let put = pb::PutRequest { value: flood.encode_to_vec().into(), ..Default::default() };
+        let is_wide = |request| nested_txn::is_wide(&txn_of(request).encode_to_vec());
+        assert_eq!([Request::RequestPut(put), Request::RequestTxn(flood)].map(is_wide), [false, true]);
+    }
+
+    #[test]
     fn the_nesting_depth_is_limited() {
         let nested = |depth| (1..depth).fold(pb::TxnRequest::default(), |inner, _| txn_of(Request::RequestTxn(inner)));
         assert_eq!(check(&nested(DEPTH_MAX)), Ok(()));

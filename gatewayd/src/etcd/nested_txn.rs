@@ -1,6 +1,7 @@
 //! Measures and decodes a transaction, which may be nested more deeply than prost allows.
 
 use crate::limits::decoding::delimited_fields;
+use crate::service::etcd::INLINE_ELEMENTS_MAX;
 use bytes::{Buf, Bytes};
 use mareedb_api::etcd as pb;
 use pb::request_op::Request;
@@ -57,6 +58,11 @@ impl Size {
         }
         Some(())
     }
+}
+
+/// Returns whether an encoded transaction is too wide to be decoded on a worker.
+pub(super) fn is_wide(txn: &[u8]) -> bool {
+    txn.len() / 2 > INLINE_ELEMENTS_MAX && Size::default().add_txn(txn, INLINE_ELEMENTS_MAX, DEPTH_MAX).is_none()
 }
 
 /// Decodes a transaction as prost does, but with [`DEPTH_MAX`] in place of its recursion limit.

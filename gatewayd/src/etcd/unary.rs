@@ -1,7 +1,7 @@
 //! Serves the calls that have one request and one response, within the node's limits on load, memory and time.
 
 use super::calls::UnaryHandler;
-use super::decoder::DecodeError;
+use super::decoder::{DecodeError, TXN};
 use super::format::Reply;
 use super::measurement::measure;
 use super::{Exchange, Format, Response};
@@ -21,6 +21,9 @@ use mareedb_api::ApiError;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// Large lists are streamed, so a transaction's response that exceeds this size has thousands of results.
+const WIDE_RESPONSE_BYTES: usize = 128 << 10;
 
 /// Converts the error of a [`Metered`] body.
 fn body_error(status: tonic::Status) -> EtcdError {
@@ -155,7 +158,10 @@ impl Exchange<'_> {
             encoded
         };
         let room = room.filter(|room| room.covers(2 * bytes));
-        let (encoded, room) = if format == Format::Grpc || bytes <= SMALL_BYTES {
+        let (encoded, room) = if format == Format::Grpc && method == TXN && bytes > WIDE_RESPONSE_BYTES {
+            // The capacity of the request covers its results until they are encoded.
+            convert(bytes, move || (encode(), room)).await
+        } else if format == Format::Grpc || bytes <= SMALL_BYTES {
             (encode(), room)
         } else {
             // The other thread holds the capacity, because it continues if the client cancels the call.

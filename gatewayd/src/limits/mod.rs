@@ -6,6 +6,7 @@ pub(crate) mod decoding;
 pub(crate) mod large_values;
 pub(crate) mod ledger;
 pub(crate) mod memory;
+pub(crate) mod offloading;
 pub mod pauses;
 pub(crate) mod places;
 pub(crate) mod rate;

@@ -2,7 +2,7 @@
 
 use super::body::{expected_bytes, read_body};
 use super::condition::condition;
-use super::conversion::convert;
+use super::convert;
 use super::query::Params;
 use super::reply::{Failure, Json, json};
 use super::{App, Context, token};

@@ -5,7 +5,6 @@ mod bft;
 mod body;
 mod condition;
 mod console;
-mod conversion;
 mod dispatch;
 mod kv;
 mod lease;
@@ -24,7 +23,7 @@ pub mod token;
 mod watch;
 
 pub(crate) use body::expects_continue;
-pub(crate) use conversion::convert;
+pub(crate) use crate::limits::offloading::convert;
 pub(crate) use dispatch::RestApi;
 pub(crate) use metrics_page::text::Text;
 pub(crate) use origin::{add_cors_headers, allowed_origin, preflight_response, screen_origin};

@@ -190,7 +190,10 @@ fn cube(width: usize, operation: impl Fn(usize) -> Request) -> Vec<u8> {
 
 #[tokio::test]
 async fn the_widest_transactions_get_the_same_responses_as_from_etcd() {
-    let (Some(etcd), testbed) = join(start_reference(), etcd_cluster(1, "")).await else { return };
+    // An unoptimized build may need more than the default limit just to encode the log entry.
+    let testbed = crate::support::test_cluster(1, "");
+    testbed.cluster.nodes[0].add_setting("server", "hang_limit_ms = 60000").unwrap();
+    let (Some(etcd), testbed) = join(start_reference(), crate::etcd::serving_etcd(testbed)).await else { return };
     let addr = testbed.cluster.nodes[0].etcd();
     // These 59,319 puts nearly fill etcd's largest request.
     let puts = cube(39, |number| put(format!("key/{number:08}"), "value".into()));

@@ -1,4 +1,4 @@
-//! Offloads the conversion of large JSON documents to another thread.
+//! Offloads the conversion of large JSON documents and wide transactions to another thread.
 //!
 //! A single thread serves all clients and relays all messages between nodes. JSON with megabytes of base64 takes tens
 //! of milliseconds, so a few dozen concurrent pages would make that thread miss its heartbeats.
@@ -15,6 +15,11 @@ pub(crate) async fn convert<T: Send + 'static>(bytes: usize, convert: impl FnOnc
     if bytes < LARGE_BYTES {
         return convert();
     }
+    offload(convert).await
+}
+
+/// Runs a conversion on another thread.
+pub(crate) async fn offload<T: Send + 'static>(convert: impl FnOnce() -> T + Send + 'static) -> T {
     let permit = THREADS.acquire().await.expect("the semaphore is never closed");
     let converted = tokio::task::spawn_blocking(move || {
         let converted = convert();

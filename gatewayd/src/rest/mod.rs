@@ -22,8 +22,8 @@ mod tamperlock;
 pub mod token;
 mod watch;
 
-pub(crate) use body::expects_continue;
 pub(crate) use crate::limits::offloading::convert;
+pub(crate) use body::expects_continue;
 pub(crate) use dispatch::RestApi;
 pub(crate) use metrics_page::text::Text;
 pub(crate) use origin::{add_cors_headers, allowed_origin, preflight_response, screen_origin};

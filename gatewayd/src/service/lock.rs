@@ -118,7 +118,8 @@ impl LockService {
         let [start, end] = queue_range(name);
         let range = v1::RangeRequest { start, end, keys_only, ..v1::RangeRequest::default() };
         let is_wanted = |item: &v1::Item| is_in_queue(name, item) || is_detached(name, item);
-        let (mut items, revision) = self.kv.collect(caller, range, is_wanted, deadline).await?;
+        // The memory is held across the query below. A response is charged right after this returns, without a wait.
+        let (mut items, revision, _memory) = self.kv.collect(caller, range, is_wanted, deadline).await?;
         let may_have_level = self.router.view().is_some_and(|view| view.may_have_level(PARTITION_LEVEL));
         if may_have_level && items.iter().any(|item| is_detached(name, item)) {
             let query = LocalQueryKind::PartitionLevelSince;

@@ -3,15 +3,15 @@
 use super::{KvService, continue_at};
 use crate::auth::Caller;
 use crate::limits::memory::{ITEM_OVERHEAD_BYTES, SMALL_BYTES};
-use crate::limits::responses::no_capacity;
+use crate::limits::responses::{Charge, no_capacity};
 use futures::FutureExt;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 
 impl KvService {
-    /// Returns the wanted items of a range, and their revision. A request that keeps many of them while it reads another
-    /// page takes the memory of a sort, and holds nothing while it waits for that.
+    /// Returns the wanted items of a range, their revision and their memory. A request that keeps many of them while it
+    /// reads another page takes the memory of a sort, and holds nothing while it waits for that.
     ///
     /// # Errors
     /// Returns VALUE_TOO_LARGE if the items exceed that memory, and OVERLOADED if it is in use until `deadline`.
@@ -21,7 +21,7 @@ impl KvService {
         range: v1::RangeRequest,
         is_wanted: impl Fn(&v1::Item) -> bool,
         deadline: Instant,
-    ) -> Result<(Vec<v1::Item>, u64), ApiError> {
+    ) -> Result<(Vec<v1::Item>, u64, Option<Charge>), ApiError> {
         let (streams, bytes_max) = (&self.router.streams, self.router.budgets.sorts / 2);
         let (mut request, mut items, mut bytes, mut memory) = (range.clone(), Vec::new(), 0, None);
         loop {
@@ -30,7 +30,7 @@ impl KvService {
                 bytes += item.encoded_len() + ITEM_OVERHEAD_BYTES;
                 items.push(item);
             }
-            let Some(next) = page.next else { return Ok((items, page.revision)) };
+            let Some(next) = page.next else { return Ok((items, page.revision, memory)) };
             if bytes > bytes_max {
                 let message = format!("the keys and values to list exceed this node's limit of {bytes_max} bytes");
                 return Err(ApiError::new(ErrorCode::ValueTooLarge, message)

@@ -201,6 +201,20 @@ async fn an_on_expiry_put_reaches_another_partition_at_the_revision_of_the_expir
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn part_9_a_waiting_on_expiry_put_delays_no_other_expiry() {
+    let testbed = split_at(test_cluster_of(server_with_faults(), 1, ""), &["m"]).await;
+    let (node, client) = (&testbed.cluster.nodes[0], client_at(&testbed.cluster.nodes[0]));
+    let (file, ttl) = ("transactions-stall-before-commit", Duration::from_millis(100));
+    put_file(node, file, "");
+    client.put("a", "job").ttl(ttl).on_expiry("x", None).await.unwrap();
+    poll_until(async || node.log_tail().contains(file).then_some(()).ok_or_else(|| node.log_tail())).await;
+    let mut watch = client.watch(prefix("b")).await.unwrap();
+    client.put("b", "v").ttl(ttl).await.unwrap();
+    assert_eq!(next_changes(&mut watch).await.0, ["+b"]);
+    assert_eq!(next_changes(&mut watch).await.0, ["-b"], "PART-9");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn txn_10_a_transaction_applies_once_or_not_at_all_if_its_gateway_is_killed() {
     let testbed = split_at(test_cluster_of(server_with_faults(), 1, ""), &["m"]).await;
     let (node, client) = (&testbed.cluster.nodes[0], client_at(&testbed.cluster.nodes[0]));

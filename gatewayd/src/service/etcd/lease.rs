@@ -118,7 +118,7 @@ impl EtcdService {
         };
         if matches!(result, EtcdResult::Revoked { more: true }) {
             // The lease is already revoked. If this fails, the leader deletes the remaining keys.
-            expire_due(&self.router, &PartitionRef::etcd()).await;
+            expire_due(&self.router, &PartitionRef::etcd(), drop).await;
         }
         Ok(pb::LeaseRevokeResponse { header: self.header(revision) })
     }

@@ -60,7 +60,7 @@ impl LeaseService {
             if found.iter().any(|it| it.id == lease) {
                 let revoked = self.router.write_in_for(by, &part, "revoke", Op::Revoke { lease }, deadline).await;
                 match revoked.map(|mut result| result.results.pop()) {
-                    Ok(Some(OpResult::Expire { more: true })) => expire_due(&self.router, &part).await,
+                    Ok(Some(OpResult::Expire { more: true })) => expire_due(&self.router, &part, drop).await,
                     // NOT_FOUND means that the partition's leader has already expired the lease.
                     Err(error) if error.code != ErrorCode::NotFound => return Err(error),
                     _ => {}
@@ -135,7 +135,7 @@ impl LeaseService {
             leases.retain(|id| pass.missing_before.contains(id));
             if !leases.is_empty() {
                 self.router.write_in(part, "expire", Op::ExpireLeases { leases }, deadline).await?;
-                expire_due(&self.router, part).await;
+                expire_due(&self.router, part, drop).await;
             }
             let recovered = page.iter().filter(|lease| lease.ttl_ms == RECOVERED_TTL_MS).map(|lease| lease.id);
             let recovered = Vec::from_iter(recovered.filter(|id| pass.live.binary_search(id).is_ok()));

@@ -2,8 +2,10 @@
 
 use super::{LeaseService, PROPOSAL_TIMEOUT, adopted, endings, narrowing};
 use crate::router::{PartitionRef, Router};
+use futures::StreamExt;
 use futures::future::join_all;
-use mareedb_ipc::wire::stable::command::{Op, OpResult, WATCH_LEVEL};
+use futures::stream::FuturesUnordered;
+use mareedb_ipc::wire::stable::command::{Item, Op, OpResult, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::etcd::EtcdRequest;
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse, ReplicaStatus};
 use mareedb_ipc::wire::stable::shared_lease::Ending;
@@ -13,7 +15,7 @@ use mareedb_planted::planted;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// The interval at which the leader checks for expiries. No new key or lease can expire sooner, given the minimum TTL
@@ -28,6 +30,9 @@ const ETCD_LOG_TIME_INTERVAL: Duration = Duration::from_millis(500);
 const ETCD_ENTRIES_MAX: u64 = 256;
 /// Minimum interval between expiry entries, unless more is due than one entry can expire.
 const EXPIRY_GAP: Duration = Duration::from_millis(25);
+/// Maximum numbers of waiting and of running reports of keys that expire across partitions. Each has up to about 1 MiB.
+const REPORTS_QUEUED_MAX: usize = 8;
+const REPORTS_RUNNING_MAX: usize = 4;
 /// In BFT mode, the extra delay of each node after the previous one, so that usually only one node proposes.
 const STAGGER: Duration = Duration::from_millis(150);
 
@@ -60,7 +65,10 @@ fn stagger(router: &Router) -> Duration {
 }
 
 /// Expires everything that is due in a partition. After a failure, the next poll retries.
-pub(crate) async fn expire_due(router: &Router, part: &PartitionRef) {
+///
+/// `report` gets the keys whose `on_expiry` writes to another partition. Those that it ignores are reported again
+/// later.
+pub(crate) async fn expire_due(router: &Router, part: &PartitionRef, report: impl Fn(Vec<Item>)) {
     let deadline = || Instant::now() + PROPOSAL_TIMEOUT;
     // ETCD-15: an entry that is proposed without a quorum would end leases as soon as the quorum returns.
     if part.group.is_etcd() && router.await_read_index(part.group, deadline()).await.is_err() {
@@ -78,10 +86,8 @@ pub(crate) async fn expire_due(router: &Router, part: &PartitionRef) {
         };
         let mut results = join_all((0..entries).map(|_| router.write_in(part, "expire", op.clone(), deadline()))).await;
         if let [Ok(Some(OpResult::ExpiresElsewhere { items }))] = &mut results[..] {
-            match Box::pin(router.expire_across(std::mem::take(items), &Ending::Expired, None, deadline())).await {
-                Ok(()) => continue,
-                Err(_) => return,
-            }
+            report(std::mem::take(items));
+            continue;
         }
         if !results.iter().all(|result| matches!(result, Ok(Some(OpResult::Expire { more: true })))) {
             return;
@@ -97,10 +103,29 @@ pub(crate) async fn expire_due(router: &Router, part: &PartitionRef) {
 pub(crate) async fn run_expiry(service: Arc<LeaseService>) {
     // A backlog in one key space must not delay the other.
     let expired = Notify::new();
-    let [native, etcd] = [false, true].map(|is_etcd| poll_expiries(&service.router, is_etcd, &expired));
+    let (reports, reported) = mpsc::channel(REPORTS_QUEUED_MAX);
+    let [native, etcd] = [false, true].map(|is_etcd| poll_expiries(&service.router, is_etcd, &expired, &reports));
+    let across = run_expiries_across(&service.router, reported);
     let endings = endings::run_endings(&service.router, &expired, POLL_INTERVAL);
     let adopted = adopted::run_adopted_expiry(&service, POLL_INTERVAL);
-    tokio::join!(biased; native, etcd, endings, adopted, narrowing::run_narrowing(&service.router));
+    tokio::join!(biased; native, etcd, endings, adopted, across, narrowing::run_narrowing(&service.router));
+}
+
+/// Expires the keys whose `on_expiry` writes to another partition. PART-9: their transactions may have to wait, so they
+/// run apart from the polls.
+async fn run_expiries_across(router: &Router, mut reported: mpsc::Receiver<Vec<Item>>) {
+    let mut running = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            biased;
+            // A key that has not expired is reported again.
+            Some(_) = running.next() => {}
+            Some(items) = reported.recv(), if running.len() < REPORTS_RUNNING_MAX => {
+                running.push(router.expire_across(items, &Ending::Expired, None, Instant::now() + PROPOSAL_TIMEOUT));
+            }
+            else => return,
+        }
+    }
 }
 
 /// Estimates when a partition's last entry was written, which may be up to one poll before this node noticed it.
@@ -125,8 +150,9 @@ fn ends_etcd_leases(router: &Router) -> bool {
     router.leads(ETCD_GROUP) && (router.config.etcd.enabled || is_served_elsewhere())
 }
 
-/// Polls one key space. `expired` is notified when leases of the first partition may have expired.
-async fn poll_expiries(router: &Router, is_etcd: bool, expired: &Notify) {
+/// Polls one key space. `expired` is notified when leases of the first partition may have expired. `reports` gets
+/// the keys for [`run_expiries_across`].
+async fn poll_expiries(router: &Router, is_etcd: bool, expired: &Notify, reports: &mpsc::Sender<Vec<Item>>) {
     // Each partition's expiry clock and the time at which it reached that value.
     let mut clocks: BTreeMap<GroupId, (u64, Instant)> = BTreeMap::new();
     loop {
@@ -153,7 +179,7 @@ async fn poll_expiries(router: &Router, is_etcd: bool, expired: &Notify) {
             expiries.push(async move {
                 // Other entries keep advancing the clock without expiring anything, so stagger an overdue expiry here.
                 sleep(if remaining.is_zero() { stagger } else { Duration::ZERO }).await;
-                expire_due(router, &part).await;
+                expire_due(router, &part, |items| drop(reports.try_send(items))).await;
                 if part.is_first() {
                     expired.notify_one();
                 }
@@ -187,7 +213,7 @@ mod tests {
         (disk.free_bytes, disk.data_bytes) = (1 << 30, 1 << 30);
         router.disk_space.report("node2", &stats, |_| true);
 
-        let mut expiry = pin!(expire_due(&router, &part));
+        let mut expiry = pin!(expire_due(&router, &part, drop));
         let ToConsensus::ReadIndex { call, .. } = node.next_call(expiry.as_mut()).await else { panic!() };
         node.consensus_sends(&FromConsensus::ReadIndex { call, result: Ok(1) });
         let mut first = Some(node.first_proposal(expiry.as_mut()).await);

@@ -12,7 +12,7 @@ use crate::inject::{self, rolling_upgrade};
 use crate::programs::Programs;
 use crate::results::RoundResult;
 use crate::schedule::Schedule;
-use crate::workload::{PlantedFault, Workload, read_all, run_client};
+use crate::workload::{PlantedFault, Workload, open_bank, read_all, run_client};
 use mareedb_history::Random;
 use mareedb_history::{Consistency, History, Outcome, Recorder};
 use mareedb_testbed::release::Release;
@@ -136,6 +136,9 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     };
     let clients = cluster.honest() * usize::from(plan.clients);
     let per_s = f64::from(plan.rate) / clients as f64;
+    if cluster.has_partitions {
+        open_bank(workload.clone(), new_client(clients), root.fork("bank", 0)).await;
+    }
     let clients_running: Vec<_> = (0..clients)
         .map(|number| {
             let random = root.fork("client", number as u64);

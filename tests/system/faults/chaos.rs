@@ -114,7 +114,8 @@ async fn invariants_hold_over_the_etcd_api_while_daemons_are_killed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invariants_hold_during_splits_and_moves_and_a_stale_scan_is_detected() {
     let stale = Plan { load: Duration::from_secs(4), ..plan(4, "none", PlantedFault::ScanAtOldestClock) };
-    let plans = [plan(3, "partition", PlantedFault::None), stale];
+    // On a busy machine, a round with fewer writes may have no successful transfer.
+    let plans = [Plan { min_writes: 200, ..plan(3, "partition", PlantedFault::None) }, stale];
     let rounds = rounds_on(|setup| Setup { nodes: 4, has_partitions: true, ..setup }, |_| (), &plans).await;
     assert!(rounds[0].findings.is_empty(), "{:#?}", rounds[0].findings);
     assert!(rounds[0].line.faults.contains_key("partition-split"), "{:?}", rounds[0].line);

@@ -212,6 +212,12 @@ pub async fn run_client(workload: Arc<Workload>, client: Client, random: Random,
     }
 }
 
+/// Opens the bank that a cluster with partitions uses for the whole round. During the faults, the outcome could remain
+/// unknown, and the round would have no transfers.
+pub async fn open_bank(workload: Arc<Workload>, client: Client, random: Random) {
+    Worker::new(workload, client, random).bank().await;
+}
+
 /// Reads all objects of the round. Returns those that could not be read within `limit`.
 pub async fn read_all(workload: Arc<Workload>, client: Client, random: Random, limit: Duration) -> Vec<String> {
     let objects = std::mem::take(&mut *lock(&workload.objects));

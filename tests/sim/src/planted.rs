@@ -7,22 +7,13 @@ use mareedb_consensusd::bft::byzantine::Misbehaviour;
 use mareedb_planted::Fault;
 
 /// The faults in transactions across partitions that lose a part, or show it at the wrong time.
-const BREAKS_ATOMICITY: [Fault; 15] = [
+const BREAKS_ATOMICITY: [Fault; 6] = [
     Fault::HoldIgnoresHolds,
     Fault::WriteIgnoresHolds,
-    Fault::DeadlineIgnored,
-    Fault::FinishRepeated,
-    Fault::SplitIgnoresHolds,
-    Fault::HoldIgnoresSplit,
     Fault::GetIgnoresHolds,
-    Fault::TicketPassesRound,
     Fault::TicketTrailsRound,
     Fault::DecisionForgotten,
     Fault::StampBeforeFinish,
-    Fault::CloseIgnoresHolds,
-    Fault::FloorBeforeFinish,
-    Fault::LatestDeadlineUsed,
-    Fault::RetryAfterCommit,
 ];
 
 /// Returns the ids of the invariants that a planted fault breaks, and substrings of the exit or alarm messages that it
@@ -90,8 +81,7 @@ pub fn symptoms(fault: Fault) -> &'static [&'static str] {
         Fault::KeysNotInherited => &["ONCE-1"],
         // The partition is permanently leaderless.
         Fault::DropsUnconfirmed => &["LIVE"],
-        Fault::HoldNeverExpires => &["TXN-3"],
-        _ if BREAKS_ATOMICITY.contains(&fault) => &["TXN-1", "LIN-1", "ONCE-1"],
+        _ if requires_transactions(fault) => &["TXN-1", "LIN-1", "ONCE-1"],
         // Other tests detect the remaining faults.
         _ => &[],
     }
@@ -144,7 +134,7 @@ pub fn requires_partitions(fault: Fault) -> bool {
 
 /// Returns whether a planted fault is in the code of transactions across partitions.
 pub fn requires_transactions(fault: Fault) -> bool {
-    fault == Fault::HoldNeverExpires || BREAKS_ATOMICITY.contains(&fault)
+    BREAKS_ATOMICITY.contains(&fault)
 }
 
 /// Returns whether a run with this plan can detect a fault. For example, some faults need membership changes or

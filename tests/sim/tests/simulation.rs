@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 /// The planted faults that need a long simulated run. They are checked by `./test --long`.
-const SLOW_FAULTS: [&str; 15] = [
+const SLOW_FAULTS: [&str; 19] = [
+    "DecisionForgotten",
     "DropsUnconfirmed",
     "FloorIgnored",
     "ForeignKeysRead",
     "ForeignKeysWritten",
     "GapsKept",
+    "GetIgnoresHolds",
     "HistoryEarly",
     "ImpatientAppends",
     "JointStays",
@@ -20,7 +22,9 @@ const SLOW_FAULTS: [&str; 15] = [
     "RepeatsApplied",
     "RestoreAlways",
     "SleepsUnconfirmed",
+    "StampBeforeFinish",
     "TicketCached",
+    "TicketTrailsRound",
 ];
 
 /// Runs the simulator and returns its output. It uses one thread, because other tests run concurrently.

@@ -210,12 +210,19 @@ impl Attempt<'_> {
         let selected = *self.progress.branch.get_or_insert(usize::from(!pass.merged.succeeded));
         let MergedBranch { mut results, mut writers, mut rejections, is_incomplete } =
             std::mem::take(&mut pass.merged.branches[selected]);
+        let has_candidates = pass.parts.iter().any(|part| part.is_exclusive);
+        let lacks_reads = has_candidates && self.progress.defers_reads;
+        if has_candidates && !lacks_reads && rejections.iter().any(|it| matches!(it.1, Outcome::Invalid { .. })) {
+            // The results may be too large only because a read has also returned the value of a take.
+            self.progress.defers_reads = true;
+            return self.start_pass();
+        }
         if !rejections.is_empty() {
             // A single partition checks its quota before it executes anything.
             rejections.sort_by_key(|(group, outcome)| (*outcome != Outcome::QuotaExceeded, *group));
             return self.end(End::Rejected(rejections));
         }
-        if is_incomplete || !self.resolve_takes(selected, &mut results) {
+        if is_incomplete || !self.resolve_takes(selected, &mut results) || lacks_reads {
             return self.start_pass();
         }
         let result = self.result(selected, results);

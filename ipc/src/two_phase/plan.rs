@@ -27,6 +27,9 @@ pub(super) struct Progress {
     pub(super) branch: Option<usize>,
     /// What each take across a boundary finds, by its index in that branch.
     pub(super) taken: BTreeMap<usize, Option<Item>>,
+    /// Whether the reads that follow an unresolved take are left out. They would still return the value that it takes,
+    /// which counts towards the limit on results. Their keys are already held by the first pass.
+    pub(super) defers_reads: bool,
 }
 
 /// What the result of an operation in a part means.
@@ -141,6 +144,7 @@ pub(super) fn divide(txn: &Txn, partitions: &[Partition], progress: &Progress) -
                         division.add_candidates(take, role, std::mem::take(&mut is_next_take));
                     }
                 },
+                Op::Get { .. } | Op::Range { .. } | Op::Sorted { .. } if progress.defers_reads && !is_next_take => {}
                 Op::Delete { key } if is_later_destination(key, ops, index, progress) => {
                     division.add(Op::Get { key: key.clone() }, Role::DeletedDestination(index))
                 }

@@ -251,6 +251,21 @@ fn a_take_may_write_a_key_whose_deletion_found_nothing() {
 }
 
 #[test]
+fn a_read_after_a_take_is_deferred_if_the_results_are_too_large() {
+    let get = Op::Get { key: "l1".into() };
+    let txn = transaction(vec![take("l", "m", "x"), get.clone()]);
+    let job = Item { value: vec![0; RESULT_BYTES_MAX / 2].into(), ..item("l1", Revision(2)) };
+    let (mut coordinator, _) = start(&txn, Acquisition::Parallel);
+    let (found, absent) = (range(std::slice::from_ref(&job), false), OpResult::Get { item: None });
+    let twice = held(80, vec![found.clone(), OpResult::Get { item: Some(job) }]);
+    assert!(!holds(respond(&mut coordinator, [(1, twice)]))[&1].part.success.contains(&get));
+    assert!(holds(respond(&mut coordinator, [(1, held(85, vec![found]))]))[&1].part.success.contains(&get));
+    let source = held(90, vec![OpResult::Delete { deleted: true }, absent.clone()]);
+    commit(respond(&mut coordinator, [(1, source), (3, held(90, vec![OpResult::Put]))]));
+    assert_eq!(committed(&mut coordinator).results[1], absent);
+}
+
+#[test]
 fn the_quota_applies_to_puts_and_to_keys_that_move_in_from_another_partition() {
     let both = transaction(vec![put("a"), put("x")]);
     assert!(holds(start(&both, Acquisition::Parallel).1).values().all(|hold| !hold.ignores_quota));

@@ -13,6 +13,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use mareedb_api::{ApiError, ErrorCode};
+use mareedb_config::{Config, MESSAGE_EXTRA_BYTES, bounds};
 use mareedb_ipc::once::{Attempt, Failure, Request, WriteState};
 use mareedb_ipc::two_phase::{self, Acquisition, Coordinator, End, Partition, Proposal, Retry, Step, Transaction};
 use mareedb_ipc::wire::stable::command::{Command, Outcome, TxnResult, encode_command};
@@ -272,7 +273,9 @@ impl Driver<'_> {
                 if state.request().is_none() {
                     let request = router.start_request(group, connected_at).await?;
                     let command = proposal.encode(request.origin);
-                    router.check_command(&command, &self.transaction.txn)?;
+                    if command.len() as u64 > hold_bytes_max(&router.config, self.transaction) {
+                        router.check_command(command.len(), &self.transaction.txn)?;
+                    }
                     self.trace.set_route(group, Some(request.origin.into()));
                     state.number((request, command));
                 }
@@ -316,6 +319,16 @@ impl Driver<'_> {
         }
         Ok(has_adopted)
     }
+}
+
+/// Returns the size that a hold may have however low `limits.request_bytes_max` is, because it can contain stored values:
+/// the transaction's results, or the value of an expiring key. It fits this node's log segments and local rings, and
+/// the leader checks the rings of all members.
+fn hold_bytes_max(config: &Config, transaction: &Transaction) -> u64 {
+    let stored = if transaction.ignores_quota { bounds::REQUEST_BYTES_MAX } else { bounds::OUTCOME_BYTES_MAX };
+    let ring = config.ipc.log_ring_bytes.min(config.ipc.client_ring_bytes);
+    let space = (config.storage.segment_bytes / 2).min(ring / 4).saturating_sub(MESSAGE_EXTRA_BYTES);
+    space.min(stored as u64) + MESSAGE_EXTRA_BYTES / 2
 }
 
 /// Sleeps for `delay`, but not beyond `deadline`. Unlike a timer, a zero delay does not wait for the next millisecond.
@@ -396,6 +409,17 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         }
+    }
+
+    #[test]
+    fn a_hold_may_contain_stored_values_as_far_as_a_log_segment_allows() {
+        let (mut config, request) = (Config::default(), Transaction::default());
+        let expiry = Transaction { ignores_quota: true, ..Transaction::default() };
+        config.limits.request_bytes_max = 128 << 10;
+        assert_eq!(hold_bytes_max(&config, &request), 1_632 << 10);
+        assert!(hold_bytes_max(&config, &expiry) > 1_632 << 10);
+        config.storage.segment_bytes = 2_176 << 10;
+        assert_eq!(hold_bytes_max(&config, &expiry), 1_056 << 10);
     }
 
     #[tokio::test]

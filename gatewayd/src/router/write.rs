@@ -21,7 +21,7 @@ use mareedb_ipc::wire::stable::command::{
 };
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, Step};
 use mareedb_ipc::wire::stable::log::KeyRange;
-use mareedb_ipc::wire::{GroupId, decode};
+use mareedb_ipc::wire::{GroupId, decode, encoded_len};
 use mareedb_planted::planted;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -152,6 +152,7 @@ impl Router {
 
     async fn write_across(&self, write: &Write<'_>, deadline: Instant) -> Result<TxnResult, ApiError> {
         let (txn, by, idempotency) = (Txn::clone(write.txn), write.by.to_owned(), write.idempotency.clone());
+        self.check_command(encoded_len(&txn), &txn).map_err(AttemptError::into_api_error)?;
         let transaction = Transaction { txn, by, idempotency, ..Transaction::default() };
         let allow_retry = || self.allow_retry(write, deadline);
         let result = self.transact_across(write.operation, &transaction, allow_retry, deadline).await?;
@@ -224,7 +225,7 @@ impl Router {
                     let PartitionRef { group, range } = self.route(write, &key, rejected_by)?;
                     let request = self.start_request(group, connected_at).await?;
                     let command = encode_command(&self.command(write, request.origin, range.epoch));
-                    self.check_command(&command, write.txn)?;
+                    self.check_command(command.len(), write.txn)?;
                     trace.set_route(group, Some(request.origin.into()));
                     state.number((request, command));
                 }
@@ -349,9 +350,9 @@ impl Router {
     }
 
     /// Checks that a command fits in the rings, which hold slightly more than the largest request.
-    pub(super) fn check_command(&self, command: &Bytes, txn: &Txn) -> Result<(), AttemptError> {
+    pub(super) fn check_command(&self, bytes: usize, txn: &Txn) -> Result<(), AttemptError> {
         let max = self.config.limits.request_bytes_max;
-        let excess = (command.len() as u64).saturating_sub(max + MESSAGE_EXTRA_BYTES / 2);
+        let excess = (bytes as u64).saturating_sub(max + MESSAGE_EXTRA_BYTES / 2);
         if excess == 0 || excess <= super::etcd_limits::repeated_bytes(txn, &self.config.limits) {
             return Ok(());
         }
@@ -359,9 +360,8 @@ impl Router {
             ApiError::new(
                 ErrorCode::ValueTooLarge,
                 format!(
-                    "the request is {} bytes long, including comparisons and all branches; the limit is {max} \
-                     (limits.request_bytes_max)",
-                    command.len()
+                    "the request is {bytes} bytes long, including comparisons and all branches; the limit is {max} \
+                     (limits.request_bytes_max)"
                 ),
             )
             .with_remedy("Split the request, or raise limits.request_bytes_max on all nodes."),

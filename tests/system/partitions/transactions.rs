@@ -92,6 +92,23 @@ async fn once_1_a_retry_across_partitions_returns_the_first_result_whatever_its_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn results_and_taken_values_do_not_count_towards_the_size_of_a_request() {
+    let limits = "[limits]\nrequest_bytes_max = 131072\nvalue_bytes_max = 65536\n";
+    let testbed = split_at(test_cluster(1, limits), &["m"]).await;
+    let client = client_at(&testbed.cluster.nodes[0]);
+    let jobs = ["a/1", "a/2", "a/3"];
+    for job in jobs {
+        client.put(job, vec![7_u8; 65_000]).await.unwrap();
+    }
+    let take = Op::Take(v1::op::Take { prefix: "a/".into(), to: Some("x/".into()), ..Default::default() });
+    let request = v1::TxnRequest { idempotency_key: "once".into(), ..Default::default() };
+    let send = || jobs.iter().fold(client.txn_by(request.clone()), |txn, _| txn.then(take.clone()));
+    let first = send().await.unwrap();
+    assert!(send().await.unwrap() == first);
+    assert_eq!(all_keys(&client).await, ["x/1", "x/2", "x/3"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn txn_6_contended_transfers_keep_their_total_and_are_visible_at_once() {
     const ACCOUNTS: [&str; 3] = ["a", "n", "x"];
     let testbed = healthy_three().await;

@@ -417,6 +417,14 @@ fn expire_key(
     Ok(Progress::Done)
 }
 
+/// Returns whether a revocation may be waiting for the remaining keys of a lease that has no adopters. It responds once
+/// nothing is due, so the lease must stay due even while one of those keys is held.
+fn is_awaited(batch: &Batch, lease: &Lease) -> bool {
+    lease.has_expired == Some(false)
+        && matches!(lease.sharing, Some(Sharing::Ended(_)))
+        && batch.state.partition.owns_leases()
+}
+
 /// Removes an expired or revoked lease and its keys. Returns `false` if keys remain for the next entry.
 pub(super) fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, StoreError> {
     let cause = if lease.has_expired == Some(true) { Cause::Expiry } else { Cause::Request };
@@ -445,8 +453,8 @@ pub(super) fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Resu
                         expiry_elsewhere::report_lease(batch, id)?;
                         now_ms.saturating_add(expiry_elsewhere::RETRY_MS)
                     }
-                    Progress::Held => now_ms.saturating_add(HELD_RETRY_MS),
-                    Progress::Done | Progress::Deferred => lease.check_ms.min(now_ms),
+                    Progress::Held if !is_awaited(batch, &lease) => now_ms.saturating_add(HELD_RETRY_MS),
+                    Progress::Done | Progress::Deferred | Progress::Held => lease.check_ms.min(now_ms),
                 };
                 add_due(batch, lease.check_ms, Due::Lease(id));
                 batch.put(keys::lease(id), &lease)?;
@@ -536,7 +544,7 @@ fn check_lease(batch: &mut Batch, id: u64, history_bytes_max: Option<u64>) -> Re
         return Ok(true);
     }
     // TXN-2: the lease makes way for other expiries while one of its keys is held.
-    if conflicts::check_ending(batch, id)?.is_some() {
+    if !is_awaited(batch, &lease) && conflicts::check_ending(batch, id)?.is_some() {
         return check_again(batch, id, lease, retry_ms);
     }
     lease.has_expired.get_or_insert(true);

@@ -168,6 +168,22 @@ fn an_ended_lease_with_a_held_key_makes_way_for_other_expiries() {
 }
 
 #[test]
+fn a_revocation_in_several_entries_waits_for_a_held_key() {
+    let mut node = split_node();
+    let lease = node.grant();
+    // The second key needs an entry of its own, because its put writes the first.
+    assert!(node.attach("a", lease, None) && node.attach("b", lease, Some("a")));
+    assert_eq!(node.write(PARENT, Op::Revoke { lease }).unwrap().1, OpResult::Expire { more: true });
+    node.hold(PARENT, part(1, get("b")));
+    for _ in 0..2 {
+        assert_eq!(node.expire_in(PARENT, 0), OpResult::Expire { more: true });
+    }
+    node.commit(PARENT, 1);
+    assert_eq!(node.expire_in(PARENT, 0), OpResult::Expire { more: false });
+    assert_eq!(node.get("b"), None);
+}
+
+#[test]
 fn a_lease_ends_only_after_its_keys_with_targets_elsewhere() {
     let mut node = split_node();
     let lease = node.grant();

@@ -321,9 +321,9 @@ impl Driver<'_> {
     }
 }
 
-/// Returns the size that a hold may have however low `limits.request_bytes_max` is, because it can contain stored values:
-/// the transaction's results, or the value of an expiring key. It fits this node's log segments and local rings, and
-/// the leader checks the rings of all members.
+/// Returns the size that a hold may have however low `limits.request_bytes_max` is, because it can contain stored
+/// values: the transaction's results, or the value of an expiring key. It fits this node's log segments and local
+/// rings, and the leader checks the rings of all members.
 fn hold_bytes_max(config: &Config, transaction: &Transaction) -> u64 {
     let stored = if transaction.ignores_quota { bounds::REQUEST_BYTES_MAX } else { bounds::OUTCOME_BYTES_MAX };
     let ring = config.ipc.log_ring_bytes.min(config.ipc.client_ring_bytes);

@@ -43,7 +43,7 @@ pub(super) enum RaftEvent {
     CloneFailed(GroupId),
     /// The metadata was read at the given applied index.
     MetadataRead {
-        metadata: Result<Option<Metadata>, String>,
+        metadata: Box<Result<Option<Metadata>, String>>,
         applied: u64,
     },
     /// A metadata write has finished. The requesting call, if any, is included only on success.

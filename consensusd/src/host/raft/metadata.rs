@@ -114,7 +114,7 @@ impl MetadataSync {
         self.is_reading = true;
         let link = io.link.clone();
         io.events.spawn(async move {
-            let metadata = read_metadata(link, applied).await;
+            let metadata = Box::new(read_metadata(link, applied).await);
             RaftEvent::MetadataRead { metadata, applied }
         });
     }

@@ -212,7 +212,7 @@ impl RaftMode {
             }
             RaftEvent::StartFailed(reason) => panic!("failed to start a replica: {reason}"),
             RaftEvent::MetadataRead { metadata, applied } => {
-                if self.metadata.read_finished(io, cluster, &mut self.groups, schedule, metadata, applied) {
+                if self.metadata.read_finished(io, cluster, &mut self.groups, schedule, *metadata, applied) {
                     self.partitions.check_now();
                     update_etcd_rules(io, cluster, &self.groups);
                 }

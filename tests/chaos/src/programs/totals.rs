@@ -37,7 +37,7 @@ pub(super) fn check_backup(backup: &Backup) -> Result<(), Finding> {
     banks.0.keys().try_for_each(|bank| banks.check(bank, "a backup", backup.revision))
 }
 
-/// Checks the totals after each revision of a watch. Returns the number of transactions that were checked.
+/// Checks the totals after each revision of a watch. Returns the number of transfers that were checked.
 pub(super) fn check_watch(watch: &Watch) -> Result<u64, Finding> {
     let changes: Vec<_> = watch.changes().filter(|change| bank_of(&change.key).is_some()).collect();
     // A watch that started after a bank was opened does not know all of its balances.
@@ -48,7 +48,7 @@ pub(super) fn check_watch(watch: &Watch) -> Result<u64, Finding> {
         changed.dedup();
         for bank in changed.into_iter().filter(|bank| opened.contains(bank)).flatten() {
             banks.check(bank, &source, revision[0].revision)?;
-            checked += 1;
+            checked += u64::from(revision[0].previous.is_some());
         }
     }
     Ok(checked)
@@ -77,7 +77,7 @@ mod tests {
             let contents = visible.map(|it| (it.key.clone(), (it.revision, it.value.clone().unwrap()))).collect();
             assert_eq!(check_backup(&Backup { revision: 2, contents }).is_ok(), is_atomic);
             let watch = Watch { messages: vec![(3, changes)], ..Watch::default() };
-            assert_eq!(check_watch(&watch).ok(), is_atomic.then_some(2));
+            assert_eq!(check_watch(&watch).ok(), is_atomic.then_some(1));
         }
     }
 }

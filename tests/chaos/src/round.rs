@@ -117,6 +117,14 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         Some(release) if release.is_first() => None,
         _ => Some(Programs::start(cluster, &label).await?),
     };
+    // The watches must see the opening, and it must not use up the time of the load and its faults.
+    if cluster.has_partitions {
+        let api = if cluster.has_etcd_clients() { Api::Etcd } else { Api::Rest };
+        let client = readers(cluster, &label, api).swap_remove(0);
+        if let Err(reason) = open_bank(workload.clone(), client, Random::new(plan.seed), checks::HEAL_TIMEOUT).await {
+            cluster.report_violation("LIVE-4", reason);
+        }
+    }
     let acks = Arc::new(AckLog::new(cluster.honest()));
     *cluster.load_ends_at.lock() = acks.started() + plan.load;
     let targets = Arc::new(targets(cluster)[..cluster.honest()].to_vec());
@@ -136,9 +144,6 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     };
     let clients = cluster.honest() * usize::from(plan.clients);
     let per_s = f64::from(plan.rate) / clients as f64;
-    if cluster.has_partitions {
-        open_bank(workload.clone(), new_client(clients), root.fork("bank", 0)).await;
-    }
     let clients_running: Vec<_> = (0..clients)
         .map(|number| {
             let random = root.fork("client", number as u64);

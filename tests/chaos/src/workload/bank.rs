@@ -5,12 +5,14 @@ use super::{Object, Worker, lock, malformed, no_effect_yet};
 use crate::client::{Compare, Failure, Reply, Request, Step};
 use mareedb_history::{Call, Consistency, Response};
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 const ACCOUNTS: u64 = 5;
 const FIRST_BALANCE: i64 = 100;
 /// The sum of the balances of every bank.
 pub(crate) const BANK_TOTAL: i64 = ACCOUNTS.cast_signed() * FIRST_BALANCE;
 const ATTEMPTS: u32 = 4;
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// State of a bank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,14 +64,45 @@ impl Worker {
         }
     }
 
-    async fn open_bank(&mut self, generation: u64) -> bool {
+    /// Returns the call that opens a bank, and the puts that create its accounts.
+    fn prepare_opening(&self, generation: u64) -> (Call, Vec<Step>) {
         // Register the bank first, so that it is read at the end even if the request's outcome is unknown.
         self.workload.add_object(Object::Bank(generation));
         let bank = self.bank_name(generation);
         let accounts: BTreeMap<String, i64> = (0..ACCOUNTS).map(|number| (account(number), FIRST_BALANCE)).collect();
         let steps = accounts.iter().map(|(name, money)| Step::Put(format!("{bank}/{name}"), money.to_string()));
-        let request = Request::Txn(Vec::new(), steps.collect());
-        let call = Call::BankOpen { bank, accounts };
+        let steps: Vec<Step> = steps.collect();
+        (Call::BankOpen { bank, accounts }, steps)
+    }
+
+    /// Opens the first bank, and retries until `limit` has passed. A comparison lets only one attempt take effect,
+    /// because the etcd API has no idempotency keys.
+    pub(super) async fn open_first_bank(&mut self, limit: Duration) -> Result<(), String> {
+        let (call, steps) = self.prepare_opening(0);
+        let is_absent = Compare::Revision(format!("{}/{}", self.bank_name(0), account(0)), 0);
+        let request = Request::Txn(vec![is_absent], steps);
+        let (pending, started) = (self.start(call), Instant::now());
+        loop {
+            match self.client.send(&request, false).await {
+                Ok(Reply::Txn { succeeded, revision, .. }) => {
+                    lock(&self.workload.banks).insert(0, State::Open);
+                    self.finish(pending, Ok(Response::Written { revision: succeeded.then_some(revision) }));
+                    return Ok(());
+                }
+                other if started.elapsed() > limit => {
+                    let reason = format!("cannot open the bank on a healthy cluster: {other:?}");
+                    lock(&self.workload.banks).insert(0, State::Opening);
+                    self.finish(pending, Err(Failure::Unknown(reason.clone())));
+                    return Err(reason);
+                }
+                _ => tokio::time::sleep(RETRY_DELAY).await,
+            }
+        }
+    }
+
+    async fn open_bank(&mut self, generation: u64) -> bool {
+        let (call, steps) = self.prepare_opening(generation);
+        let request = Request::Txn(Vec::new(), steps);
         self.record(call, &request, true, |worker, reply| match reply {
             Reply::Txn { revision, .. } => {
                 lock(&worker.workload.banks).insert(generation, State::Open);

@@ -16,7 +16,7 @@ use mareedb_history::Random;
 use mareedb_history::{Call, Consistency, Outcome, Pending, Recorder, Response};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Interval at which the clients switch to new object names.
@@ -50,7 +50,8 @@ pub struct Workload {
     recorder: Recorder,
     names: Vec<String>,
     clients: u64,
-    started: Instant,
+    /// The time of the first use. A slow setup must not use up the generations that have initial boundaries.
+    started: LazyLock<Instant>,
     stop: AtomicBool,
     banks: Mutex<BTreeMap<u64, bank::State>>,
     /// All objects that were written. They are read back at the end of the round.
@@ -102,7 +103,7 @@ impl Workload {
             recorder,
             names,
             clients: u64::from(clients),
-            started: Instant::now(),
+            started: LazyLock::new(Instant::now),
             stop: AtomicBool::new(false),
             banks: Mutex::default(),
             objects: Mutex::default(),
@@ -155,7 +156,7 @@ impl Workload {
     /// Decides whether an acknowledged put becomes the lost write, and returns `true` if so.
     fn plant_loss(&self, key: &str, value: &str) -> bool {
         let mut lost = lock(&self.lost);
-        let since = lost.as_ref().map_or(self.started, |lost| lost.at);
+        let since = lost.as_ref().map_or(*self.started, |lost| lost.at);
         if self.planted == PlantedFault::LostWrite && since.elapsed() > Duration::from_secs(1) {
             *lost =
                 Some(LostWrite { key: key.to_owned(), value: value.to_owned(), at: Instant::now(), was_hidden: false });
@@ -214,8 +215,11 @@ pub async fn run_client(workload: Arc<Workload>, client: Client, random: Random,
 
 /// Opens the bank that a cluster with partitions uses for the whole round. During the faults, the outcome could remain
 /// unknown, and the round would have no transfers.
-pub async fn open_bank(workload: Arc<Workload>, client: Client, random: Random) {
-    Worker::new(workload, client, random).bank().await;
+///
+/// # Errors
+/// Returns the last failure if the bank is not open within `limit`.
+pub async fn open_bank(workload: Arc<Workload>, client: Client, random: Random, limit: Duration) -> Result<(), String> {
+    Worker::new(workload, client, random).open_first_bank(limit).await
 }
 
 /// Reads all objects of the round. Returns those that could not be read within `limit`.

@@ -10,6 +10,7 @@ use crate::storage::session::StorageSession;
 use crate::storage::unexpected_response;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
+use mareedb_ipc::wire::stable::command::keeps_records;
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{GroupId, LogPosition, RandomId};
@@ -93,6 +94,10 @@ impl RaftStateMachine<C> for StateMachine {
         let (mut waiting, mut others) = (BTreeMap::new(), Vec::new());
         while let Some((entry, responder)) = entries.try_next().await? {
             upto = Some(position(&entry.log_id));
+            if self.group.is_meta() {
+                let keeps = matches!(&entry.payload, EntryPayload::Normal(payload) if keeps_records(&payload.0));
+                self.storage_session.unchanged().record(entry.log_id.index, keeps);
+            }
             match (responder, &entry.payload) {
                 (Some(responder), EntryPayload::Normal(_)) => drop(waiting.insert(entry.log_id.index, responder)),
                 (responder, _) => others.extend(responder),

@@ -24,6 +24,7 @@ use crate::rpc::frame::Route;
 use crate::rt::{self, Thread};
 use crate::storage::log_link::LogLink;
 use crate::storage::session::StorageSession;
+use crate::storage::unchanged::UnchangedRecords;
 use append_stream::IncomingStream;
 use election_cause::ElectionCause;
 use fast_election::FastElection;
@@ -277,6 +278,11 @@ impl Replica {
         let by_raft = self.status().applied;
         planted!(StartedShown => return by_raft);
         by_raft.max(self.0.recovered_applied)
+    }
+
+    /// Returns the latest entries that have left the meta group's records unchanged.
+    pub(crate) fn unchanged(&self) -> &UnchangedRecords {
+        self.0.storage_session.unchanged()
     }
 
     /// Returns the peer RPC client.

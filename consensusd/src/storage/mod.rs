@@ -5,6 +5,7 @@ pub mod holds;
 pub mod log_link;
 pub mod session;
 pub mod shard_map;
+pub mod unchanged;
 
 use mareedb_ipc::wire::stable::log::{KeyRange, SnapshotMeta};
 use mareedb_ipc::wire::storage::{ReplicaState, StorageResponse};

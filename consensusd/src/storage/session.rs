@@ -8,6 +8,7 @@
 
 use super::holds::AppliedHolds;
 use super::log_link::LogLink;
+use super::unchanged::UnchangedRecords;
 use mareedb_ipc::wire::LogPosition;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use parking_lot::Mutex;
@@ -21,12 +22,13 @@ pub struct StorageSession {
     closed: Arc<AtomicBool>,
     applying: Arc<Mutex<Option<LogPosition>>>,
     holds: AppliedHolds,
+    unchanged: UnchangedRecords,
 }
 
 impl StorageSession {
     /// Creates the session for a new run.
     pub fn new(link: Arc<LogLink>) -> StorageSession {
-        StorageSession { link, closed: Arc::default(), applying: Arc::default(), holds: AppliedHolds::default() }
+        StorageSession { link, closed: Arc::default(), applying: Arc::default(), holds: AppliedHolds::default(), unchanged: UnchangedRecords::default() }
     }
 
     /// Like [`LogLink::request`], but fails once the session is closed.
@@ -46,6 +48,11 @@ impl StorageSession {
     /// Returns the holds as of the last entry that was applied through this session.
     pub fn holds(&self) -> &AppliedHolds {
         &self.holds
+    }
+
+    /// Returns the latest entries of this run that have left the records unchanged. Only the meta group tracks them.
+    pub fn unchanged(&self) -> &UnchangedRecords {
+        &self.unchanged
     }
 
     /// Returns the last entry that storaged was requested to apply. Raft learns of the completion only later.

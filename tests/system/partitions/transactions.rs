@@ -14,6 +14,7 @@ use mareedb_testbed::tls::Protection;
 use nix::sys::signal::Signal;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -139,6 +140,31 @@ async fn txn_6_contended_transfers_keep_their_total_and_are_visible_at_once() {
     timeout(TIMEOUT, join_all((0..6).map(|number| Box::pin(transfer(number))))).await.unwrap();
     let versions: u64 = clients[0].list(prefix("")).await.unwrap().items.iter().map(|item| item.version).sum();
     assert_eq!(versions, 3 + 6 * 5 * 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitions_split_under_a_steady_load_of_transactions() {
+    let testbed = split_at(test_cluster(1, ""), &["m"]).await;
+    let (node, client) = (&testbed.cluster.nodes[0], client_at(&testbed.cluster.nodes[0]));
+    let (runtime, is_done) = (tokio::runtime::Handle::current(), AtomicBool::new(false));
+    let load = || {
+        let write = async |number: usize| {
+            let keys = [format!("a/{number}"), format!("x/{number}")];
+            while !is_done.load(Ordering::Relaxed) {
+                client.txn().put(&keys[0], "v").put(&keys[1], "v").await.unwrap();
+            }
+        };
+        let writers = async { timeout(TIMEOUT, join_all((0..8).map(|number| Box::pin(write(number))))).await };
+        runtime.block_on(writers).expect("the splits should end while the load lasts");
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(load);
+        for boundary in ["c", "t", "x/4"] {
+            run_ok(node, &["partition", "split", boundary]);
+        }
+        is_done.store(true, Ordering::Relaxed);
+    });
+    assert_eq!(all_keys(&client).await.len(), 16);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

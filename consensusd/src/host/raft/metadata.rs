@@ -85,9 +85,9 @@ impl MetadataSync {
         self.is_writing
     }
 
-    /// Whether the metadata was read after entry `index` was applied.
-    pub(super) fn is_current_at(&self, index: u64) -> bool {
-        self.read_at.is_some_and(|read_at| read_at >= index)
+    /// Whether the metadata includes all changes up to entry `index` of the meta group.
+    pub(super) fn is_current_at(&self, meta: &Replica, index: u64) -> bool {
+        self.read_at.is_some_and(|read_at| meta.unchanged().is_current(read_at, index))
     }
 
     /// Shows in `view` whether the metadata is absent or has just not been read.

@@ -231,6 +231,12 @@ pub fn ends_split(payload: &[u8]) -> bool {
     after_stamp(payload).1.first() == Some(&(BEGIN_SPLIT + 1))
 }
 
+/// Returns whether a log entry's payload is one of the frequent commands that never change the meta group's records:
+/// [`Command::OpenSession`], [`Command::Tick`], [`Command::Seal`], [`Command::Advance`] or [`Command::Round`].
+pub fn keeps_records(payload: &[u8]) -> bool {
+    matches!(after_stamp(payload).1.first(), Some(0 | 2 | 6 | 12 | 17))
+}
+
 /// Returns whether a log entry's payload holds a command that was added by a newer version.
 pub fn is_from_newer_version(payload: &[u8]) -> bool {
     decode_first::<u32>(after_stamp(payload).1).is_ok_and(|(kind, _)| kind >= COMMAND_COUNT)

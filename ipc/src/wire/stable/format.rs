@@ -429,6 +429,18 @@ fn transactions_across_partitions() {
 }
 
 #[test]
+fn commands_that_keep_the_records() {
+    use super::command::{encode_command, keeps_records};
+    let keeps = |command: Command| keeps_records(&Stamp::at(Revision(1)).prepend_to(&encode_command(&command)));
+    assert!(keeps(Command::OpenSession { session: RandomId(3), node: crate::wire::NodeId(1) }));
+    assert!(keeps(Command::Tick) && keeps(Command::Seal));
+    assert!(keeps(Command::Advance { to: Revision(2) }) && keeps(Command::Round(Box::default())));
+    let origin = SessionRef { session: RandomId(3), sequence: 5, low_water: 4 };
+    assert!(!keeps(Command::Write { origin, epoch: 1, idempotency: None, txn: Op::Get { key: letter("k") }.into() }));
+    assert!(!keeps(Command::Raise { level: 5 }) && !keeps_records(&[]));
+}
+
+#[test]
 fn stamp_encoding() {
     let stamp = Stamp { revision: Revision(0x0102), elapsed_ms: 0x0304 };
     let stamped = stamp.prepend_to(&[9]);

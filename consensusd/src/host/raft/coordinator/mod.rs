@@ -34,6 +34,8 @@ use std::time::Duration;
 
 /// Time after which an uncommitted step is abandoned and planned again.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest wait for a committed entry to reach the state machine. It never does if its replica stops.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The facts on which one reconciliation step is based.
 #[derive(Clone, Copy)]
@@ -86,7 +88,7 @@ pub(super) fn is_coordinator(cluster: &Cluster, groups: &Groups, sync: &Metadata
     !is_recovering
         && groups.are_complete()
         && groups.common().all(|replica| replica.raft().leading_term().is_some())
-        && applied.is_some_and(|applied| sync.is_current_at(applied.index))
+        && meta.zip(applied).is_some_and(|(meta, applied)| sync.is_current_at(meta, applied.index))
 }
 
 /// Returns the metadata with the cluster that this node recovered, or `None` if nothing is missing. REC-1: every member
@@ -277,7 +279,11 @@ impl Coordinator {
 /// lead the meta group and have written newer metadata.
 async fn confirm_metadata(meta: &Replica, read_at: Option<u64>) -> Result<(), String> {
     planted!(RowsOutdated => return Ok(()));
-    if Some(meta.confirmed_index().await.map_err(|error| error.to_string())?) > read_at {
+    let index = meta.confirmed_index().await.map_err(|error| error.to_string())?;
+    if Some(index) > read_at {
+        let _ = rt::timeout(APPLY_TIMEOUT, meta.unchanged().wait_for(index)).await;
+    }
+    if !read_at.is_some_and(|read_at| meta.unchanged().is_current(read_at, index)) {
         return Err("the metadata is out of date".into());
     }
     Ok(())

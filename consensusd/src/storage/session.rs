@@ -28,7 +28,13 @@ pub struct StorageSession {
 impl StorageSession {
     /// Creates the session for a new run.
     pub fn new(link: Arc<LogLink>) -> StorageSession {
-        StorageSession { link, closed: Arc::default(), applying: Arc::default(), holds: AppliedHolds::default(), unchanged: UnchangedRecords::default() }
+        StorageSession {
+            link,
+            closed: Arc::default(),
+            applying: Arc::default(),
+            holds: AppliedHolds::default(),
+            unchanged: UnchangedRecords::default(),
+        }
     }
 
     /// Like [`LogLink::request`], but fails once the session is closed.

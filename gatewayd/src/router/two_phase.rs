@@ -18,15 +18,15 @@ use mareedb_ipc::once::{Attempt, Failure, Request, WriteState};
 use mareedb_ipc::two_phase::{self, Acquisition, Coordinator, End, Partition, Proposal, Retry, Step, Transaction};
 use mareedb_ipc::wire::stable::command::{Command, Outcome, TxnResult, encode_command};
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
-use mareedb_ipc::wire::stable::two_phase::{HOLD_MS, PARTICIPANTS_MAX, TxnId};
+use mareedb_ipc::wire::stable::two_phase::{HOLD_MS, PARTICIPANTS_MAX, TxnId, hold_ms};
 use mareedb_ipc::wire::{GroupId, META_GROUP, RandomId, encoded_len};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// The time after which a hold or a release is given up. The attempt's other holds have expired by then.
-const HOLD_TIMEOUT: Duration = Duration::from_millis(2 * HOLD_MS);
+/// The time after which a release is given up. The holds of a first attempt have expired by then.
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(2 * HOLD_MS);
 /// The time that releases get even after the request's deadline, because other requests would wait for the holds.
 const RELEASE_GRACE: Duration = Duration::from_millis(50);
 
@@ -63,6 +63,8 @@ struct Driver<'a> {
     trace: Trace<'a>,
     connected_at: ConnectedAt,
     deadline: Instant,
+    /// The number of attempts that have not committed before their holds expired.
+    times_late: u8,
 }
 
 /// A command for which no outcome has arrived.
@@ -88,7 +90,7 @@ impl Drop for ReleaseOnCancel<'_> {
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let (id, groups) = (self.id, Vec::from_iter(std::mem::take(&mut self.groups)));
-            runtime.spawn(async move { router.release_holds(id, groups, Instant::now() + HOLD_TIMEOUT).await });
+            runtime.spawn(async move { router.release_holds(id, groups, Instant::now() + RELEASE_TIMEOUT).await });
         }
     }
 }
@@ -111,7 +113,8 @@ impl Router {
         self.await_level(TICKET_LEVEL, deadline).await?;
         let (home, extent) = (two_phase::home_key(&transaction.txn), two_phase::extent(&transaction.txn));
         let trace = Trace::start(self, operation, &home);
-        let driver = Driver { router: self, transaction, trace, connected_at: self.pauses.connection(), deadline };
+        let connected_at = self.pauses.connection();
+        let mut driver = Driver { router: self, transaction, trace, connected_at, deadline, times_late: 0 };
         let (leader_wait, mut adopters) = (LeaderWait::new(self), BTreeSet::new());
         let (mut times_blocked, mut turn) = (0, None);
         loop {
@@ -139,7 +142,10 @@ impl Router {
                 }
                 End::Retry(Retry::Blocked(key)) => (blocked(), Some(key)),
                 End::Retry(Retry::Outdated) => (not_ready("one of its partitions is being split or upgraded"), None),
-                End::Retry(Retry::Late) => (not_ready("it did not commit before its holds expired"), None),
+                End::Retry(Retry::Late) => {
+                    driver.times_late = driver.times_late.saturating_add(1);
+                    (not_ready("it did not commit before its holds expired"), None)
+                }
                 End::Retry(Retry::Unanswered(group)) => {
                     (leader_wait.limit(group, not_applied(group, unanswered)), None)
                 }
@@ -174,7 +180,7 @@ impl Router {
         }
         let (now, command) = (Instant::now(), &encode_command(&Command::Release { id }));
         let (connected_at, until) =
-            (self.pauses.connected_now(), deadline.clamp(now + RELEASE_GRACE, now + HOLD_TIMEOUT));
+            (self.pauses.connected_now(), deadline.clamp(now + RELEASE_GRACE, now + RELEASE_TIMEOUT));
         let release = |group| async move {
             if !self.is_down(group) {
                 let _ = timeout_at(until, self.propose(None, group, command.clone(), connected_at, until)).await;
@@ -193,7 +199,8 @@ impl Driver<'_> {
         acquisition: Acquisition,
     ) -> Result<(End, Option<Unanswered>), ApiError> {
         let partitions = partitions.iter().map(|it| Partition { group: it.group, range: it.range.clone() }).collect();
-        let (mut coordinator, mut step) = Coordinator::start(self.transaction, id, partitions, acquisition);
+        let (mut coordinator, mut step) =
+            Coordinator::start(self.transaction, id, partitions, acquisition, self.times_late);
         if matches!(step, Step::Propose { .. }) {
             // PART-9: holds that cannot commit would only block other requests.
             if let Some((group, error)) = self.find_leaderless(coordinator.partitions()) {
@@ -266,7 +273,9 @@ impl Driver<'_> {
     /// Proposes a command as a new request, and resends it until its outcome is known (ONCE-1).
     async fn propose(&self, mut proposal: Proposal) -> Result<Outcome, Unanswered> {
         let (router, group, connected_at) = (self.router, proposal.group, self.connected_at);
-        let until = if group == META_GROUP { self.deadline } else { self.deadline.min(Instant::now() + HOLD_TIMEOUT) };
+        // A hold is given up once the attempt's other holds have expired.
+        let hold_timeout = Duration::from_millis(2 * hold_ms(self.times_late));
+        let until = if group == META_GROUP { self.deadline } else { self.deadline.min(Instant::now() + hold_timeout) };
         let mut state = WriteState::<(Request, Bytes)>::Unnumbered;
         loop {
             let attempt = async {

@@ -6,7 +6,7 @@ use super::{Acquisition, End, Proposal, Retry, Step, Transaction, pause_after};
 use crate::once::Failure;
 use crate::wire::stable::command::{Command, Op, OpResult, Outcome, SessionRef, Txn, TxnResult};
 use crate::wire::stable::two_phase::{
-    COMMIT_RESULT_BYTES_MAX, Commit, HOLD_MS, Hold, PARTICIPANTS_MAX, PENDING, TxnId,
+    COMMIT_RESULT_BYTES_MAX, Commit, Hold, PARTICIPANTS_MAX, PENDING, TxnId, hold_ms,
 };
 use crate::wire::{GroupId, META_GROUP, RandomId, encode};
 use mareedb_planted::planted;
@@ -32,6 +32,7 @@ struct Attempt<'a> {
     transaction: &'a Transaction,
     id: TxnId,
     acquisition: Acquisition,
+    times_late: u8,
     /// The partitions that the transaction may use, in key order. All `usize` values refer to them.
     partitions: Vec<Partition>,
     home: usize,
@@ -66,7 +67,8 @@ struct Pass {
 
 impl<'a> Coordinator<'a> {
     /// Starts an attempt with an `id` that was never used. `partitions` must come from one view, and include all that
-    /// overlap the transaction's [`extent`](super::extent). Their order and duplicates do not matter.
+    /// overlap the transaction's [`extent`](super::extent). Their order and duplicates do not matter. `times_late` is
+    /// the number of earlier attempts that have ended with [`Retry::Late`], each of which doubles the holds' lifetime.
     ///
     /// # Panics
     /// Panics if there are no partitions, or if the transaction has no keys.
@@ -75,6 +77,7 @@ impl<'a> Coordinator<'a> {
         id: TxnId,
         mut partitions: Vec<Partition>,
         acquisition: Acquisition,
+        times_late: u8,
     ) -> (Coordinator<'a>, Step) {
         partitions.sort_by(|a, b| a.range.start.cmp(&b.range.start));
         partitions.dedup_by_key(|partition| partition.group);
@@ -84,7 +87,7 @@ impl<'a> Coordinator<'a> {
         }
         let (home, count) = (plan::position(&partitions, &plan::home_key(&transaction.txn)), partitions.len());
         let (holders, progress) = (BTreeSet::new(), Progress::default());
-        let attempt = Attempt { transaction, id, acquisition, partitions, home, holders, progress };
+        let attempt = Attempt { transaction, id, acquisition, times_late, partitions, home, holders, progress };
         let (state, step) =
             if count > PARTICIPANTS_MAX { attempt.end(End::TooManyPartitions(count)) } else { attempt.start_pass() };
         (Coordinator { attempt, state }, step)
@@ -149,6 +152,7 @@ impl Attempt<'_> {
             waits: self.waits(),
             is_expiry: self.transaction.is_expiry,
             ignores_quota: self.transaction.ignores_quota || !part.adds_data,
+            times_late: self.times_late,
         };
         Proposal { group: self.partitions[at].group, command: Command::Hold(Box::new(hold)) }
     }
@@ -203,7 +207,7 @@ impl Attempt<'_> {
             return self.send_holds(pass);
         }
         let (earliest, latest) = pass.merged.deadlines;
-        if latest.unix_ms() - earliest.unix_ms() >= HOLD_MS {
+        if latest.unix_ms() - earliest.unix_ms() >= hold_ms(self.times_late) {
             // The holds did not exist at the same time, so not even a rejection is valid.
             return self.end(End::Retry(Retry::Late));
         }

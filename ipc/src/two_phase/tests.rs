@@ -16,7 +16,7 @@ fn partitions(starts: &[&str]) -> Vec<Partition> {
 }
 
 fn start(transaction: &Transaction, acquisition: Acquisition) -> (Coordinator<'_>, Step) {
-    Coordinator::start(transaction, TxnId(RandomId(7)), partitions(&["", "m", "t"]), acquisition)
+    Coordinator::start(transaction, TxnId(RandomId(7)), partitions(&["", "m", "t"]), acquisition, 0)
 }
 
 fn transaction(success: Vec<Op>) -> Transaction {
@@ -175,6 +175,17 @@ fn only_the_selected_branch_can_reject_and_only_if_the_holds_overlap_in_time() {
 }
 
 #[test]
+fn an_attempt_after_late_ones_asks_for_longer_holds_and_lets_them_be_further_apart() {
+    let txn = transaction(vec![put("a"), put("x")]);
+    let (mut coordinator, step) =
+        Coordinator::start(&txn, TxnId(RandomId(7)), partitions(&["", "m", "t"]), Acquisition::Parallel, 2);
+    assert!(holds(step).values().all(|hold| hold.times_late == 2));
+    let later = Revision::from_unix_ms(3_000).0;
+    let step = respond(&mut coordinator, [(1, held(80, vec![OpResult::Put])), (3, held(later, vec![OpResult::Put]))]);
+    assert_eq!(commit(step).deadline, Revision(80));
+}
+
+#[test]
 fn ranges_are_clipped_and_merged_in_any_order() {
     let (start_key, end_key) = (Bytes::from("b"), Bytes::from("u"));
     let txn = transaction(vec![
@@ -303,10 +314,10 @@ fn beyond_the_limit_on_partitions_only_a_range_deletion_continues() {
     let all = partitions(&Vec::from_iter(starts.iter().map(String::as_str)));
     let delete = |in_parts| transaction(vec![Op::DeleteRange { start: "k".into(), end: "l".into(), in_parts }]);
     let (whole, batch, id) = (delete(false), delete(true), TxnId(RandomId(7)));
-    let (_, step) = Coordinator::start(&whole, id, all.clone(), Acquisition::Parallel);
+    let (_, step) = Coordinator::start(&whole, id, all.clone(), Acquisition::Parallel, 0);
     assert_eq!(end(step), (vec![], End::TooManyPartitions(65)));
 
-    let (mut coordinator, _) = Coordinator::start(&batch, id, all, Acquisition::Parallel);
+    let (mut coordinator, _) = Coordinator::start(&batch, id, all, Acquisition::Parallel, 0);
     let deleted =
         |at: usize| (u32::try_from(at + 1).unwrap(), held(80, vec![OpResult::DeleteRange { deleted: 1, next: None }]));
     commit(respond::<64>(&mut coordinator, std::array::from_fn(deleted)));

@@ -17,8 +17,8 @@ pub(in crate::replica) struct HoldTimer {
     /// When the partition was last active or a ticket was due, and the idle time after which the next one is.
     idle: (Instant, Duration),
     last_ticket: Instant,
-    /// A time, and the highest deadline that a hold can have had then.
-    sample: Option<(Instant, Revision)>,
+    /// A time, the clock then, and a deadline that neither the earliest hold nor any first attempt's exceeded then.
+    sample: Option<(Instant, Revision, Revision)>,
 }
 
 impl HoldTimer {
@@ -41,16 +41,21 @@ impl HoldTimer {
     }
 
     /// Returns a revision at or above the deadlines of the holds that have lasted too long, or 0. Revisions that are
-    /// ahead of the time would not reach those deadlines by themselves.
+    /// ahead of the time would not reach those deadlines by themselves. A longer hold's deadline is approached at the
+    /// pace of the time.
     fn overdue(&mut self, now: Instant, status: HoldStatus) -> Revision {
         let Some(earliest) = status.earliest_deadline else {
             self.sample = None;
             return Revision(0);
         };
         let latest = Revision(status.clock.0.saturating_add(Revision::from_unix_ms(HOLD_MS).0)).max(earliest);
-        let (since, deadline) = self.sample.filter(|(_, deadline)| earliest <= *deadline).unwrap_or((now, latest));
-        self.sample = Some((since, deadline));
-        if now >= since + Duration::from_millis(HOLD_MS) { deadline } else { Revision(0) }
+        let sample = self.sample.filter(|(_, _, deadline)| earliest <= *deadline);
+        let (since, clock, deadline) = *self.sample.insert(sample.unwrap_or((now, status.clock, latest)));
+        let elapsed_ms = u64::try_from(now.saturating_duration_since(since).as_millis()).unwrap_or(u64::MAX);
+        if elapsed_ms < HOLD_MS {
+            return Revision(0);
+        }
+        deadline.min(Revision(clock.0.saturating_add(Revision::from_unix_ms(elapsed_ms).0)))
     }
 }
 
@@ -84,5 +89,11 @@ mod tests {
         let first_jump = |tickets: Vec<(u64, u64)>| tickets.into_iter().find(|(_, above)| *above > 0);
         assert_eq!(first_jump(tickets(3_000, true, |_| status(9, 7))), Some((1_100, 9 + HOLD_MS)));
         assert_eq!(first_jump(tickets(3_000, true, |ms| status(ms + 50, ms))), None);
+    }
+
+    #[test]
+    fn a_longer_hold_is_not_overtaken_before_its_time() {
+        let tickets = tickets(5_000, true, |_| status(9, 3_009));
+        assert_eq!(tickets.into_iter().find(|(_, above)| *above >= 4_009), Some((4_100, 4_009)));
     }
 }

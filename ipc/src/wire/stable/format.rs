@@ -399,6 +399,7 @@ fn transactions_across_partitions() {
         waits: true,
         is_expiry: false,
         ignores_quota: true,
+        times_late: 2,
     };
     let (participants, writers) = (vec![GroupId(2), GroupId(1)], vec![GroupId(1)]);
     let commit = Commit { origin, id, succeeded: true, participants, writers, deadline: Revision(8), result };
@@ -406,7 +407,7 @@ fn transactions_across_partitions() {
     let round = Round { commits: vec![commit.clone()], delivered: vec![(GroupId(2), Revision(3))] };
     assert_eq!(as_commit(&encode_command(&Command::Commit(Box::new(commit.clone())))), Some(commit.clone()));
     assert_encodings(vec![
-        (Command::Hold(Box::new(hold)), "0e 030504 09 00 0102016b 00 0175 01016907 0101060100 01 00 01 00 01"),
+        (Command::Hold(Box::new(hold)), "0e 030504 09 00 0102016b 00 0175 01016907 0101060100 01 00 01 00 01 02"),
         (Command::Release { id }, "0f 09"),
         (Command::Commit(Box::new(commit)), "10 030504 09 01 020201 0101 08 0101060100"),
         (Command::Round(Box::new(round)), "11 01 030504 09 01 020201 0101 08 0101060100 01 0203"),
@@ -432,7 +433,7 @@ fn transactions_across_partitions() {
 fn commands_that_keep_the_records() {
     use super::command::{encode_command, keeps_records};
     let keeps = |command: Command| keeps_records(&Stamp::at(Revision(1)).prepend_to(&encode_command(&command)));
-    assert!(keeps(Command::OpenSession { session: RandomId(3), node: crate::wire::NodeId(1) }));
+    assert!(keeps(Command::OpenSession { session: RandomId(3), node: NodeId(1) }));
     assert!(keeps(Command::Tick) && keeps(Command::Seal));
     assert!(keeps(Command::Advance { to: Revision(2) }) && keeps(Command::Round(Box::default())));
     let origin = SessionRef { session: RandomId(3), sequence: 5, low_water: 4 };

@@ -13,8 +13,14 @@ use std::fmt;
 pub const PARTICIPANTS_MAX: usize = 64;
 /// Maximum number of commits in a round.
 pub const ROUND_COMMITS_MAX: usize = 4_096;
-/// The distance from a hold's revision to its deadline, in milliseconds of revisions.
+/// The distance from a hold's revision to its deadline in a first attempt, in milliseconds of revisions.
 pub const HOLD_MS: u64 = 1_000;
+
+/// Returns that distance after `times_late` attempts have missed their deadlines. It doubles up to eight seconds.
+pub fn hold_ms(times_late: u8) -> u64 {
+    HOLD_MS << times_late.min(3)
+}
+
 /// Maximum encoded size of [`Commit::result`]. A larger result goes into [`Hold::result`].
 pub const COMMIT_RESULT_BYTES_MAX: usize = 1_024;
 /// The placeholder for the revision of a transaction that has not committed yet. See [`TxnResult::resolve`].
@@ -56,6 +62,8 @@ pub struct Hold {
     pub is_expiry: bool,
     /// Whether the part may exceed the quota, as the `on_expiry` put of a key may.
     pub ignores_quota: bool,
+    /// The number of earlier attempts that have missed their deadlines. See [`hold_ms`].
+    pub times_late: u8,
 }
 
 /// The outcome of a successful [`Hold`].

@@ -23,9 +23,10 @@ impl Client {
     pub(super) async fn coordinate(&mut self, txn: Txn, key: Option<&IdempotencyKey>) -> WriteResult {
         let transaction = Transaction { txn, idempotency: key.cloned(), ..Transaction::default() };
         let (deadline, mut acquisition, mut times_blocked) = (self.deadline(), Acquisition::Parallel, 0);
+        let mut times_late = 0_u8;
         loop {
             let id = TxnId(RandomId::generate());
-            let retry = match self.run_attempt(&transaction, id, acquisition).await {
+            let retry = match self.run_attempt(&transaction, id, acquisition, times_late).await {
                 Err(result) => return result,
                 Ok(End::Retry(retry)) => retry,
                 Ok(End::Done(result)) => return WriteResult::Done(result),
@@ -38,6 +39,7 @@ impl Client {
             if self.cluster.world.now_ns() > deadline {
                 return WriteResult::Rejected(format!("{retry:?}"));
             }
+            times_late = times_late.saturating_add(u8::from(matches!(retry, Retry::Late)));
             if let Retry::Blocked(_) = retry {
                 acquisition = Acquisition::InKeyOrder;
                 Timer::after(pause_after(times_blocked)).await;
@@ -55,8 +57,10 @@ impl Client {
         transaction: &Transaction,
         id: TxnId,
         acquisition: Acquisition,
+        times_late: u8,
     ) -> Result<End, WriteResult> {
-        let (mut coordinator, mut step) = Coordinator::start(transaction, id, self.partitions(), acquisition);
+        let (mut coordinator, mut step) =
+            Coordinator::start(transaction, id, self.partitions(), acquisition, times_late);
         loop {
             let (delay, proposals) = match step {
                 Step::Propose { delay, proposals } => (delay, proposals),

@@ -11,7 +11,7 @@ use crate::state::records::footprint::{Footprint, record_name, span_of};
 use crate::state::records::holds::{Effects, HeldWrite, HoldRecord};
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{Op, OpResult, Outcome, TxnResult};
-use mareedb_ipc::wire::stable::two_phase::{Branch, HOLD_MS, Held, Hold, PENDING, TxnId};
+use mareedb_ipc::wire::stable::two_phase::{Branch, Held, Hold, PENDING, hold_ms};
 use mareedb_ipc::wire::{Revision, encode};
 use mareedb_planted::planted;
 
@@ -30,7 +30,7 @@ pub(in crate::state::apply) fn run(
             return rejected(Outcome::Aborted);
         }
         if let Some(result) = hold.result.as_ref().filter(|_| hold.replaces) {
-            return Ok(encode(&add_result(batch, hold.id, result)?).into());
+            return Ok(encode(&add_result(batch, hold, result)?).into());
         }
         batch.user.clone_from(&hold.by);
         let outcome =
@@ -40,13 +40,14 @@ pub(in crate::state::apply) fn run(
     })
 }
 
-fn new_deadline(batch: &Batch) -> Revision {
-    Revision(batch.state.clock.0.saturating_add(Revision::from_unix_ms(HOLD_MS).0))
+fn new_deadline(batch: &Batch, hold: &Hold) -> Revision {
+    Revision(batch.state.clock.0.saturating_add(Revision::from_unix_ms(hold_ms(hold.times_late)).0))
 }
 
 /// Adds the transaction's result to an existing hold.
-fn add_result(batch: &mut Batch, id: TxnId, result: &TxnResult) -> Result<Outcome, StoreError> {
-    let (old, deadline) = (HoldRecord::clone(&batch.state.holds.by_id[&id].record), new_deadline(batch));
+fn add_result(batch: &mut Batch, hold: &Hold, result: &TxnResult) -> Result<Outcome, StoreError> {
+    let id = hold.id;
+    let (old, deadline) = (HoldRecord::clone(&batch.state.holds.by_id[&id].record), new_deadline(batch, hold));
     super::store(batch, id, HoldRecord { deadline, result: Some(result.clone()), ..old })?;
     let (success, failure) = (Branch::Done(Vec::new()), Branch::Done(Vec::new()));
     Ok(Outcome::Held(Box::new(Held { deadline, succeeded: true, success, failure })))
@@ -105,7 +106,7 @@ fn acquire(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Result<Out
     {
         failure = Branch::Omitted;
     }
-    let deadline = new_deadline(batch);
+    let deadline = new_deadline(batch, hold);
     let record = HoldRecord {
         deadline,
         footprint,

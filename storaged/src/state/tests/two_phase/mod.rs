@@ -55,6 +55,7 @@ fn part(number: u128, part: impl Into<Txn>) -> Hold {
         waits: false,
         is_expiry: false,
         ignores_quota: false,
+        times_late: 0,
     }
 }
 

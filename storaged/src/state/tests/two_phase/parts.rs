@@ -126,6 +126,15 @@ fn holds_and_claims_survive_a_snapshot_and_a_restart() {
 }
 
 #[test]
+fn a_hold_lasts_longer_after_late_attempts_up_to_eight_seconds() {
+    for (times_late, expected_ms) in [(0, 1_000), (1, 2_000), (3, 8_000), (u8::MAX, 8_000)] {
+        let mut node = split_node();
+        let deadline = node.hold(CHILD, Hold { times_late, ..part(1, put("x", "v")) }).deadline;
+        assert_eq!(deadline.unix_ms() - node.store.hold_status(CHILD).clock.unix_ms(), expected_ms);
+    }
+}
+
+#[test]
 fn txn_3_a_hold_is_dropped_when_the_clock_passes_its_deadline() {
     let mut node = split_node();
     let deadline = node.hold(CHILD, part(1, put("x", "v"))).deadline;

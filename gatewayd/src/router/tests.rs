@@ -35,12 +35,18 @@ pub(crate) struct TestNode {
 
 impl TestNode {
     pub(crate) fn new(config: Config) -> TestNode {
+        let node = TestNode::without_policy(config);
+        node.router.offer_policy(&Bytes::new());
+        node.router.access.confirm(Instant::now());
+        node
+    }
+
+    /// Creates a node that does not know yet whether the cluster has users.
+    pub(crate) fn without_policy(config: Config) -> TestNode {
         let node = NodeInProcess::small("{}");
         let pump = gateway(&node);
         let (calls, peers) = (pump.calls.clone(), pump.peers.clone());
         let router = Router::new(calls, peers, Sessions::new(), config);
-        router.offer_policy(&Bytes::new());
-        router.access.confirm(Instant::now());
         TestNode { services: Services::new(&router), router, pump, consensus: Consensus::new(&node), _node: node }
     }
 

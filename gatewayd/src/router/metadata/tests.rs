@@ -55,7 +55,7 @@ async fn access_2_a_member_that_serves_etcd_does_not_trust_records_without_accou
     for serves_etcd in [false, true] {
         let mut config = Config::default();
         (config.tls.mode, config.etcd.enabled) = (TlsMode::Off, serves_etcd);
-        let mut node = TestNode::new(config);
+        let mut node = TestNode::without_policy(config);
         let router = node.router.clone();
         let mut follower = pin!(router.follow_views());
         report(&mut node, ClusterView { access: Some(bytes::Bytes::new()), ..view(1, 1) });

@@ -44,6 +44,12 @@ pub(crate) fn replace(policy: &v1::Policy, accounts: v1::Policy) -> Result<v1::P
     Ok(next)
 }
 
+/// Whether `policy` has no users, and the encoded policy `next` differs from it only in these accounts.
+pub(crate) fn are_only_change(policy: &v1::Policy, next: &[u8]) -> bool {
+    let is_same = |next| *policy == v1::Policy { number: policy.number, etcd: policy.etcd.clone(), ..next };
+    !is_used(policy) && v1::Policy::decode(next).is_ok_and(is_same)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -91,5 +97,17 @@ mod tests {
             replace(&v1::Policy::default(), v1::Policy { roles: vec![role], ..Default::default() })
         };
         assert!(with_role(ACCOUNTS_BYTES_MAX - 10).is_ok() && with_role(ACCOUNTS_BYTES_MAX).is_err());
+    }
+
+    #[test]
+    fn access_3_a_change_of_the_accounts_may_contain_nothing_else() {
+        let (users, etcd) = (vec![v1::User::default()], Some(v1::EtcdAccounts::default()));
+        let (open, protected) = (v1::Policy::default(), v1::Policy { users: users.clone(), ..Default::default() });
+        let next = v1::Policy { number: 1, etcd, ..Default::default() };
+        let with_user = v1::Policy { users, ..next.clone() }.encode_to_vec();
+        assert!(are_only_change(&open, &next.encode_to_vec()));
+        assert!(!are_only_change(&open, &with_user));
+        assert!(!are_only_change(&protected, &with_user));
+        assert!(!are_only_change(&open, b"\xff"));
     }
 }

@@ -1,7 +1,7 @@
 //! Serves inbound peer streams.
 
 use super::ServerContext;
-use crate::auth::{Client, Transport};
+use crate::auth::{Client, ReadConsistency, Transport, etcd_accounts};
 use crate::daemons::ProposalResult;
 use crate::limits::pauses::ConnectedAt;
 use crate::peer::frame::{Call, Codec, Frame, Reply};
@@ -193,9 +193,15 @@ fn deny_call(router: &Router, (caller, has_tls): (&NodeIdentity, bool), call: &C
         let member = caller.id.filter(|id| Some(*id) != view.me.id).and_then(|id| view.member(id));
         caller.cluster == view.me.cluster && member.is_some_and(|member| member.name == caller.name)
     });
-    // ACCESS-3: policy changes require TLS.
-    let sets_policy = matches!(call, Call::Members(MembersRequest { action: MembersAction::SetPolicy { .. }, .. }));
-    if is_member && (has_tls || !sets_policy) {
+    // ACCESS-3: policy changes require TLS, except for those that any etcd client may make (ACCESS-11).
+    let needs_tls = || match call {
+        Call::Members(MembersRequest { action: MembersAction::SetPolicy { policy: next, .. }, .. }) => {
+            let current = router.access.policy(ReadConsistency::Local);
+            !current.is_some_and(|current| etcd_accounts::are_only_change(&current.document, next))
+        }
+        _ => false,
+    };
+    if is_member && (has_tls || !needs_tls()) {
         return None;
     }
     // Reply as if not ready, because this node may be about to learn that the caller is a member.

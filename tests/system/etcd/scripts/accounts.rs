@@ -25,12 +25,18 @@ async fn etcdctl_alone_protects_the_etcd_keys_of_a_new_cluster() {
         (serving_etcd(test_cluster(3, "").protected_by(Protection::Open)).await, tempfile::tempdir().unwrap());
     let (node, nodes) = (&testbed.cluster.nodes[0], &testbed.cluster.nodes);
     let Some(anonymous) = Etcdctl::new(node) else { return };
+    // Followers forward the changes, although they have no TLS.
+    for (number, client) in nodes.iter().filter_map(Etcdctl::new).enumerate() {
+        client.ok(&format!("role add role{number}"));
+    }
     let root = enable(&anonymous);
     for client in nodes.iter().filter_map(Etcdctl::new) {
         for line in ["get k", "user add other:pw", "auth disable", "member remove 3"] {
             client.fails(line, ANONYMOUS);
         }
         client.logged_in("root:pw").ok("put k v");
+        client.logged_in("root:pw").ok("role grant-permission role0 read k");
+        client.logged_in("root:pw").ok("role revoke-permission role0 k");
     }
     anonymous.logged_in("root:wrong").fails("get k", "authentication failed");
 

@@ -133,7 +133,8 @@ async fn partition_of_write(
         };
         if found.get_or_insert((group, root)).1 != root {
             let reason = format!("revision {revision} is ambiguous: it matches writes to several partitions");
-            return Err(ApiError::bad_request(reason).with_remedy("Specify one of the write's keys, or its group."));
+            let remedy = "Specify the write's keys. A transaction across partitions has a proof in each of them.";
+            return Err(ApiError::bad_request(reason).with_remedy(remedy));
         }
     }
     found.map(|(group, _)| group).ok_or_else(|| {

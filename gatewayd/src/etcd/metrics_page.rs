@@ -152,7 +152,10 @@ impl EtcdApi {
 
     fn storage_metrics(&self, out: &mut Text) {
         let usage = self.router.disk_space.etcd_usage();
-        let data_bytes = usage.map(|usage| usage.data_bytes);
+        // storaged publishes the usage periodically, so a replica that has just been created has none yet.
+        let has_replica =
+            self.router.view().is_some_and(|view| view.group(ETCD_GROUP).is_some_and(|it| it.local.is_some()));
+        let data_bytes = usage.map(|usage| usage.data_bytes).or(has_replica.then_some(0));
         // Alerts divide by the quota, so without one it is the size at which the disk would be too full for puts.
         let quota_bytes = usage.and_then(|usage| match usage.quota_bytes {
             0 => Some((usage.data_bytes + self.router.disk_space.local().available_for_puts()?).max(1)),

@@ -82,6 +82,8 @@ impl EtcdService {
             // storaged may have published a new replica before it had its quota.
             Some(usage) if usage.revision <= 1 && usage.quota_bytes == 0 => EtcdUsage { quota_bytes, ..usage },
             Some(usage) => usage,
+            // It has not published a new replica at all yet, so every rejected put is more recent.
+            None if group.local.is_some() => EtcdUsage { quota_bytes, ..EtcdUsage::default() },
             // The report has no revision, so it counts as current.
             None => EtcdUsage {
                 revision: u64::MAX,

@@ -7,12 +7,12 @@
 use crate::local::this_server;
 use crate::output::to_text;
 use crate::system::bulk::scattered;
-use crate::system::check_status;
+use crate::system::{check_status, median};
 use crate::usage::disk_written;
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options};
-use mareedb_testbed::directory::lock_and_empty;
+use mareedb_testbed::directory::{RunDirectory, lock_and_empty};
 use mareedb_testbed::load::{Load, Plan, check};
 use serde_json::Value;
 use std::fs::File;
@@ -20,8 +20,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Total number of nodes. The last node joins during the run.
-const NODES: u8 = 4;
+/// Number of nodes before one joins.
+const MEMBERS: u8 = 3;
 /// Number of nodes that clients write through. The node with this index is removed at the end.
 const STAYING: usize = 2;
 const CLIENTS: usize = 8;
@@ -31,11 +31,16 @@ const VALUES_PER_MIB: u64 = 16;
 const DISK_MIB: usize = 1024;
 /// Minimum duration of a step, so that its p99 is based on several thousand writes.
 const STEP_MIN: Duration = Duration::from_secs(10);
+/// Number of joins for each of two builds that are compared.
+const COMPARED_JOINS: u8 = 11;
+/// The writes per second during each of these joins, and the minimum duration of that load.
+const COMPARED_PACE: (u32, Duration) = (400, Duration::from_secs(2));
+const STEP_HEADER: &str = "step                     took ms   writes    p50 ms    p99 ms      max ms  failed  wrong";
 const STEP_LIMIT: Duration = Duration::from_secs(600);
 /// The nodes count as idle when they write fewer bytes than this within [`QUIET_FOR`].
 const QUIET_BYTES: u64 = 4 << 20;
 const QUIET_FOR: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
@@ -68,7 +73,79 @@ struct Step {
 /// # Errors
 /// Returns an error if a step times out, or if a write fails, is lost or is applied twice.
 pub async fn run(args: &Args) -> Result<(), String> {
-    measure(args, &this_server()?).await.map(drop)
+    let mut filled = Filled::start(&this_server()?, &args.dir, args.mib, 1).await?;
+    let disk_mib_s = disk_speed(filled.dir.path()).map_err(to_text)?;
+    let (cluster, new, pace) = (&filled.cluster, &mut filled.spares[0], (args.rate, STEP_MIN));
+    println!("{STEP_HEADER}");
+    // The first writes after the bulk load trigger the last large compaction.
+    step(cluster, pace, "warm-up", async { Ok(()) }).await?;
+    settle(cluster).await?;
+    let mut steps = vec![step(cluster, pace, "nothing", async { Ok(()) }).await?];
+    new.start().map_err(to_text)?;
+    steps.push(step(cluster, pace, "a node joins", join(cluster, new)).await?);
+    if !args.only_join {
+        steps.push(step(cluster, pace, "the leader is drained", drain(cluster)).await?);
+        steps.push(step(cluster, pace, "the leader leaves", leave(cluster)).await?);
+    }
+    let mib_s = args.mib as f64 / steps[1].took.as_secs_f64();
+    println!("the new node synced at {mib_s:.0} MiB/s; the disk writes at {disk_mib_s:.0} MiB/s");
+    filled.stop()?;
+    check_steps(&steps)
+}
+
+fn check_steps(steps: &[Step]) -> Result<(), String> {
+    if steps.iter().all(|step| step.is_correct) {
+        Ok(())
+    } else {
+        Err("writes were lost, applied twice, or failed".into())
+    }
+}
+
+/// A cluster of three nodes that holds data, and nodes that can join it.
+struct Filled {
+    /// The nodes are declared first, so that they exit before their addresses and directory are released.
+    cluster: Cluster,
+    spares: Vec<Node>,
+    _addresses: Addresses,
+    dir: RunDirectory,
+}
+
+impl Filled {
+    async fn start(server: &Path, dir: &Path, mib: u64, spares: u8) -> Result<Filled, String> {
+        let (dir, addresses) = (lock_and_empty(dir)?, Addresses::claim(MEMBERS + spares));
+        let mut cluster = Cluster::prepare(&Options {
+            server: server.to_owned(),
+            dir: dir.path().to_owned(),
+            hosts: addresses.hosts.clone(),
+            config: String::new(),
+        })
+        .map_err(to_text)?;
+        let spares = cluster.nodes.split_off(MEMBERS.into());
+        for node in cluster.nodes.iter().chain(&spares) {
+            node.set_peers(&addresses.hosts[..MEMBERS.into()]).map_err(to_text)?;
+        }
+        cluster.start_all().map_err(to_text)?;
+        cluster.await_healthy(Duration::from_secs(60)).await?;
+        fill(&cluster, mib).await?;
+        settle(&cluster).await?;
+        Ok(Filled { cluster, spares, _addresses: addresses, dir })
+    }
+
+    /// Lets a spare node join, and removes it afterwards.
+    async fn join_and_remove(&mut self) -> Result<Step, String> {
+        let mut new = self.spares.pop().ok_or("there is no spare node to add")?;
+        new.start().map_err(to_text)?;
+        let name = format!("{} joins", new.name);
+        let joined = step(&self.cluster, COMPARED_PACE, &name, join(&self.cluster, &new)).await?;
+        remove(&self.cluster, &new.name).await?;
+        new.kill9().map_err(to_text)?;
+        Ok(joined)
+    }
+
+    fn stop(mut self) -> Result<(), String> {
+        self.cluster.nodes.append(&mut self.spares);
+        self.cluster.stop_all(Duration::from_secs(20)).map_err(to_text)
+    }
 }
 
 /// The sync rate of a new node, and the clients' latency while it joins.
@@ -78,49 +155,27 @@ pub(crate) struct Join {
     pub p99_ms: f64,
 }
 
-/// Runs the benchmark with a server executable.
-pub(crate) async fn measure(args: &Args, server: &Path) -> Result<Join, String> {
-    let run_dir = lock_and_empty(&args.dir)?;
-    let disk_mib_s = disk_speed(run_dir.path()).map_err(to_text)?;
-    let addresses = Addresses::claim(NODES);
-    let mut cluster = Cluster::prepare(&Options {
-        server: server.to_owned(),
-        dir: run_dir.path().to_owned(),
-        hosts: addresses.hosts.clone(),
-        config: String::new(),
-    })
-    .map_err(to_text)?;
-    let mut new = cluster.nodes.pop().ok_or("there is no spare node to add")?;
-    let initial_members = &addresses.hosts[..cluster.nodes.len()];
-    for node in cluster.nodes.iter().chain([&new]) {
-        node.set_peers(initial_members).map_err(to_text)?;
+/// Returns the medians of several joins for two server executables, which take turns.
+pub(crate) async fn compare_joins(servers: [&Path; 2], dir: &Path, mib: u64) -> Result<[Join; 2], String> {
+    let mut builds = [
+        (Filled::start(servers[0], &dir.join("0"), mib, COMPARED_JOINS).await?, Vec::new()),
+        (Filled::start(servers[1], &dir.join("1"), mib, COMPARED_JOINS).await?, Vec::new()),
+    ];
+    println!("{STEP_HEADER}");
+    for _ in 0..COMPARED_JOINS {
+        for (filled, steps) in &mut builds {
+            steps.push(filled.join_and_remove().await?);
+        }
     }
-    cluster.start_all().map_err(to_text)?;
-    cluster.await_healthy(Duration::from_secs(60)).await?;
-    fill(&cluster, args.mib).await?;
-    settle(&cluster).await?;
-
-    let rate = args.rate;
-    println!("step                     took ms   writes    p50 ms    p99 ms      max ms  failed  wrong");
-    // The first writes after the bulk load trigger the last large compaction.
-    step(&cluster, rate, "warm-up", async { Ok(()) }).await?;
-    settle(&cluster).await?;
-    let mut steps = vec![step(&cluster, rate, "nothing", async { Ok(()) }).await?];
-    new.start().map_err(to_text)?;
-    steps.push(step(&cluster, rate, "a node joins", join(&cluster, &new)).await?);
-    let joined = Join { mib_s: args.mib as f64 / steps[1].took.as_secs_f64(), p99_ms: steps[1].p99_ms };
-    if !args.only_join {
-        steps.push(step(&cluster, rate, "the leader is drained", drain(&cluster)).await?);
-        steps.push(step(&cluster, rate, "the leader leaves", leave(&cluster)).await?);
+    let medians = builds.each_ref().map(|(_, steps)| Join {
+        mib_s: mib as f64 / median(steps.iter().map(|step| step.took.as_secs_f64())),
+        p99_ms: median(steps.iter().map(|step| step.p99_ms)),
+    });
+    for (filled, steps) in builds {
+        filled.stop()?;
+        check_steps(&steps)?;
     }
-    println!("the new node synced at {:.0} MiB/s; the disk writes at {disk_mib_s:.0} MiB/s", joined.mib_s);
-    cluster.nodes.push(new);
-    cluster.stop_all(Duration::from_secs(20)).map_err(to_text)?;
-    if steps.iter().all(|step| step.is_correct) {
-        Ok(joined)
-    } else {
-        Err("writes were lost, applied twice, or failed".into())
-    }
+    Ok(medians)
 }
 
 /// Measures the sequential write throughput of the disk in MiB/s, including a final sync.
@@ -183,8 +238,8 @@ async fn settle(cluster: &Cluster) -> Result<(), String> {
 /// latency counts from its scheduled start.
 async fn step(
     cluster: &Cluster,
-    rate: u32,
-    name: &'static str,
+    (rate, duration_min): (u32, Duration),
+    name: &str,
     change: impl Future<Output = Result<(), String>>,
 ) -> Result<Step, String> {
     let stay = &cluster.nodes[..STAYING];
@@ -201,7 +256,7 @@ async fn step(
         .unwrap_or_else(|_| Err(format!("timed out after {STEP_LIMIT:?}")))
         .map_err(|reason| format!("{name}: {reason}"))?;
     let elapsed = started.elapsed();
-    tokio::time::sleep(STEP_MIN.saturating_sub(elapsed)).await;
+    tokio::time::sleep(duration_min.saturating_sub(elapsed)).await;
     let plan = load.plan().clone();
     let summary = load.stop().await;
     let verdict = check(&plan, &summary, stay[0].rest()).await?;
@@ -254,10 +309,14 @@ async fn leave(cluster: &Cluster) -> Result<(), String> {
         let path = format!("/v1/cluster/transfer-leadership?to={leaving}");
         send_request(cluster, Method::POST, &path).await?;
     }
-    send_request(cluster, Method::DELETE, &format!("/v1/cluster/nodes/{leaving}")).await?;
+    remove(cluster, leaving).await
+}
+
+async fn remove(cluster: &Cluster, name: &str) -> Result<(), String> {
+    send_request(cluster, Method::DELETE, &format!("/v1/cluster/nodes/{name}")).await?;
     await_status(cluster, |status| {
         let mut members = status["members"].as_array().into_iter().flatten();
-        !members.any(|member| member["name"] == leaving.as_str())
+        !members.any(|member| member["name"] == name)
     })
     .await;
     Ok(())

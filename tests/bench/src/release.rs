@@ -1,8 +1,8 @@
 //! `maree-db-bench release`: compares this build with the last release on the headline figures, and fails if one has
 //! regressed.
 //!
-//! Throughput is measured in alternating windows, as in [`compare`], and write pauses in alternating turns. The other
-//! benchmarks run once for each build.
+//! Throughput is measured in alternating windows, as in [`compare`], and write pauses, joins and watch events in
+//! alternating turns. The restore and the import run once for each build.
 
 use crate::local::this_server;
 use crate::process::output_of;
@@ -153,8 +153,7 @@ async fn measure(args: &Args, part: Part, [release, this]: [&Path; 2], dir: Path
             Ok(pauses.map(|(daemon, both)| Figure::time(&format!("write pause, {daemon} killed (ms)"), both)).into())
         }
         Part::Join => {
-            let args = members::Args { mib: args.megabytes.into(), rate: 400, only_join: true, dir };
-            let both = [members::measure(&args, release).await?, members::measure(&args, this).await?];
+            let both = members::compare_joins([release, this], &dir, args.megabytes.into()).await?;
             Ok(vec![
                 Figure::rate("a node joins (MiB/s)", both.map(|join| join.mib_s)),
                 Figure::time("p99 of writes while a node joins (ms)", both.map(|join| join.p99_ms)),
@@ -170,8 +169,8 @@ async fn measure(args: &Args, part: Part, [release, this]: [&Path; 2], dir: Path
         }
         Part::Watch => {
             let args = watch::Args { idle: 10_000, hot: 1_000, rate: 400, kills: 0, systems: Vec::new(), dir };
-            let both = [watch::measure(&args, release).await?, watch::measure(&args, this).await?];
-            Ok(vec![Figure::time("one event to 1,000 watches (ms)", both.map(|time| time.as_secs_f64() * 1000.0))])
+            let both = watch::compare_latencies(&args, [release, this]).await?;
+            Ok(vec![Figure::time("one event to 1,000 watches (ms)", both)])
         }
     }
 }

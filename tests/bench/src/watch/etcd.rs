@@ -76,5 +76,5 @@ pub(super) async fn measure(args: &Args, api: Api) -> Result<(), String> {
     let hot: Vec<Range> = (0..args.hot).filter_map(|_| KeyRange::of_key(HOT).bounds()).collect();
     let _hot = open_all(addr, &hot, 1, &events).await?;
     let mut client = Client::connect(api, addr).await?;
-    time_events(args, &events, async || client.put(HOT.into(), "v".into()).await).await.map(drop)
+    time_events(args, &events, async || client.put(HOT.into(), "v".into()).await).await
 }

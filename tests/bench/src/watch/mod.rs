@@ -5,7 +5,7 @@ pub(crate) mod etcd;
 
 use crate::local::{LocalCluster, this_server};
 use crate::output::to_text;
-use crate::system::{Api, check_installed};
+use crate::system::{Api, check_installed, median};
 use crate::usage::Memory;
 use mareedb_client::{Client, Connection, Watch, key, prefix};
 use mareedb_testbed::cluster::Cluster;
@@ -19,6 +19,8 @@ const HOT: &str = "hot";
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of sequential writes to the hot key whose events are timed.
 const SAMPLES: usize = 200;
+/// Number of clusters for each of two builds that are compared.
+const COMPARED_CLUSTERS: usize = 3;
 /// Number of clients that write while nodes are killed.
 const WRITERS: u32 = 40;
 
@@ -79,21 +81,15 @@ async fn open_all(
     Ok(watches)
 }
 
-/// Writes the hot key repeatedly, and prints the latency until all its watches have received each event. Returns
-/// the median.
+/// Writes the hot key repeatedly, and prints the latency until all its watches have received each event.
 async fn time_events(
     args: &Args,
     events: &watch::Sender<u64>,
     mut put: impl AsyncFnMut() -> Result<(), String>,
-) -> Result<Duration, String> {
+) -> Result<(), String> {
     let mut latencies = Vec::new();
-    for number in 1..=SAMPLES as u64 {
-        let (started, mut counted) = (Instant::now(), events.subscribe());
-        put().await?;
-        let all = counted.wait_for(|count| *count >= number * args.hot);
-        timeout(TIMEOUT, all).await.map_err(to_text)?.map(drop).map_err(to_text)?;
-        latencies.push(started.elapsed());
-        sleep(Duration::from_millis(10)).await;
+    for _ in 0..SAMPLES {
+        latencies.push(time_event(args.hot, events, put()).await?);
     }
     latencies.sort();
     println!(
@@ -102,7 +98,22 @@ async fn time_events(
         latencies[SAMPLES / 2],
         latencies[SAMPLES * 99 / 100]
     );
-    Ok(latencies[SAMPLES / 2])
+    Ok(())
+}
+
+/// Returns the time from the start of `put` until `watches` further events have arrived.
+async fn time_event(
+    watches: u64,
+    events: &watch::Sender<u64>,
+    put: impl Future<Output = Result<(), String>>,
+) -> Result<Duration, String> {
+    let (started, expected, mut counted) = (Instant::now(), *events.borrow() + watches, events.subscribe());
+    put.await?;
+    let all = counted.wait_for(|count| *count >= expected);
+    timeout(TIMEOUT, all).await.map_err(to_text)?.map(drop).map_err(to_text)?;
+    let latency = started.elapsed();
+    sleep(Duration::from_millis(10)).await;
+    Ok(latency)
 }
 
 /// Writes the hot key while nodes are killed. Returns the number of writes.
@@ -142,7 +153,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
     for system in &args.systems {
         match system {
-            Api::MareeGrpc => measure(args, &this_server()?).await.map(drop)?,
+            Api::MareeGrpc => measure(args).await?,
             Api::MareeEtcd | Api::Etcd => etcd::measure(args, *system).await?,
             Api::MareeRest => return Err("this benchmark supports only gRPC; remove maree-rest from --systems".into()),
         }
@@ -150,28 +161,67 @@ pub async fn run(args: &Args) -> Result<(), String> {
     Ok(())
 }
 
-/// Measures the native API of a server executable. Returns the median time until an event has reached all watches.
-pub(crate) async fn measure(args: &Args, server: &Path) -> Result<Duration, String> {
-    let mut local = LocalCluster::start(server, &args.dir).await?;
+/// A cluster whose leader serves idle and hot watches.
+struct Watched {
+    idle: JoinSet<Result<u64, String>>,
+    hot: JoinSet<Result<u64, String>>,
+    /// The number of events that all watches have received.
+    events: watch::Sender<u64>,
+    client: Client,
+    local: LocalCluster,
+}
+
+impl Watched {
+    async fn start(args: &Args, server: &Path, dir: &Path) -> Result<Watched, String> {
+        let local = LocalCluster::start(server, dir).await?;
+        let cluster = &local.cluster;
+        let leader = &cluster.nodes[cluster.leader().await.ok_or("no node reports a leader")?];
+        let endpoints = cluster.nodes.iter().map(|node| node.grpc()).collect();
+        let client = Client::from(Connection::new(endpoints, TIMEOUT).with_first(leader.grpc()));
+        let memory = || Memory::sum(leader.daemon_pid("gatewayd")).pss_kib as f64 / 1024.0;
+        let (before, events, mut idle, mut hot) = (memory(), watch::Sender::new(0), JoinSet::new(), JoinSet::new());
+        for watch in open_all(&client, (0..args.idle).map(|number| prefix(format!("idle/{number}/")))).await? {
+            idle.spawn(follow(watch, events.clone()));
+        }
+        println!(
+            "Maree-DB\n  {} idle watches on one node: gatewayd uses {:.0} MiB more, {:.0} MiB in total",
+            args.idle,
+            memory() - before,
+            memory()
+        );
+        for watch in open_all(&client, (0..args.hot).map(|_| key(HOT))).await? {
+            hot.spawn(follow(watch, events.clone()));
+        }
+        Ok(Watched { idle, hot, events, client, local })
+    }
+}
+
+async fn put_hot(client: &Client) -> Result<(), String> {
+    client.put(HOT, "v").await.map(drop).map_err(to_text)
+}
+
+/// Returns the median milliseconds until an event has reached all watches, for two server executables that take turns.
+pub(crate) async fn compare_latencies(args: &Args, servers: [&Path; 2]) -> Result<[f64; 2], String> {
+    let mut latencies = [Vec::new(), Vec::new()];
+    for _ in 0..COMPARED_CLUSTERS {
+        let builds = [
+            Watched::start(args, servers[0], &args.dir.join("0")).await?,
+            Watched::start(args, servers[1], &args.dir.join("1")).await?,
+        ];
+        for _ in 0..SAMPLES {
+            for (build, latencies) in builds.iter().zip(&mut latencies) {
+                latencies.push(time_event(args.hot, &build.events, put_hot(&build.client)).await?);
+            }
+        }
+    }
+    Ok(latencies.map(|latencies| median(latencies.iter().map(|latency| latency.as_secs_f64() * 1000.0))))
+}
+
+/// Measures the native API.
+async fn measure(args: &Args) -> Result<(), String> {
+    let Watched { idle, hot, events, client, mut local } = Watched::start(args, &this_server()?, &args.dir).await?;
     let cluster = &mut local.cluster;
-    let leader = &cluster.nodes[cluster.leader().await.ok_or("no node reports a leader")?];
-    let endpoints = cluster.nodes.iter().map(|node| node.grpc()).collect();
-    let client = Client::from(Connection::new(endpoints, TIMEOUT).with_first(leader.grpc()));
-    let memory = || Memory::sum(leader.daemon_pid("gatewayd")).pss_kib as f64 / 1024.0;
-    let (before, events, mut idle, mut hot) = (memory(), watch::Sender::new(0), JoinSet::new(), JoinSet::new());
-    for watch in open_all(&client, (0..args.idle).map(|number| prefix(format!("idle/{number}/")))).await? {
-        idle.spawn(follow(watch, events.clone()));
-    }
-    println!(
-        "Maree-DB\n  {} idle watches on one node: gatewayd uses {:.0} MiB more, {:.0} MiB in total",
-        args.idle,
-        memory() - before,
-        memory()
-    );
-    for watch in open_all(&client, (0..args.hot).map(|_| key(HOT))).await? {
-        hot.spawn(follow(watch, events.clone()));
-    }
-    let latency = time_events(args, &events, async || client.put(HOT, "v").await.map(drop).map_err(to_text)).await?;
+    time_events(args, &events, async || put_hot(&client).await).await?;
     let started = Instant::now();
     let written = write_under_kills(cluster, &client, args).await?;
     let (seconds, writing_ended) = (started.elapsed().as_secs_f64(), Instant::now());
@@ -202,6 +252,5 @@ pub(crate) async fn measure(args: &Args, server: &Path) -> Result<Duration, Stri
         written as f64 / seconds,
         *events.borrow()
     );
-    cluster.stop_all(Duration::from_secs(20)).map_err(to_text)?;
-    Ok(latency)
+    cluster.stop_all(Duration::from_secs(20)).map_err(to_text)
 }

@@ -7,6 +7,7 @@ mod clients;
 mod idle_memory;
 mod leader;
 mod report;
+mod thread_counts;
 
 use crate::growth::cores::Cores;
 use crate::output::write_json;
@@ -24,6 +25,7 @@ use report::{Results, Row};
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
+use thread_counts::ThreadCount;
 
 const PARTITIONS: u64 = 8;
 /// Number of cores that the nodes see during [`Load::BusiestThread`] and [`Load::IdleMemory`].
@@ -44,6 +46,12 @@ pub struct Args {
     /// Systems that run the loads of the etcd API.
     #[arg(long, value_delimiter = ',', default_values = ["maree-etcd", "etcd"])]
     systems: Vec<Api>,
+    /// Compare these numbers of gateway workers instead of the systems, under put, get, watch and partitions.
+    #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..))]
+    workers: Vec<u32>,
+    /// Compare these numbers of storage shards instead of the systems. Only the load partitions uses several shards.
+    #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..))]
+    shards: Vec<u32>,
     /// Kind of cores. They are real by default if the machine has twice the largest of --cores, and two more.
     #[arg(long, value_enum)]
     mode: Option<Mode>,
@@ -96,6 +104,8 @@ struct Step {
 struct Run {
     api: Api,
     cores: u32,
+    /// The number that differs from its default.
+    threads: Option<ThreadCount>,
     steps: Vec<Step>,
 }
 
@@ -103,27 +113,39 @@ impl Args {
     /// Returns the clusters to start. The systems take turns, because the speed of a machine changes over time.
     fn runs(&self) -> Vec<Run> {
         let mut runs = Vec::new();
-        let mut add = |api: Api, cores: u32, mut steps: Vec<Step>| {
+        let mut add = |api: Api, cores: u32, threads: Option<ThreadCount>, mut steps: Vec<Step>| {
             steps.retain(|step| self.loads.contains(&step.load));
             if !steps.is_empty() {
-                runs.push(Run { api, cores, steps });
+                runs.push(Run { api, cores, threads, steps });
             }
         };
+        let etcd_steps = |api: Api| {
+            let loads = [(Load::Put, Operation::Put), (Load::Get, Operation::Get), (Load::Watch, Operation::Put)];
+            loads.map(|(load, operation)| Step { load, api, operation }).to_vec()
+        };
+        let partitions = Step { load: Load::Partitions, api: Api::MareeGrpc, operation: Operation::Put };
+        if !self.workers.is_empty() || !self.shards.is_empty() {
+            for &cores in &self.cores {
+                let workers = self.workers.iter().map(|count| Some(ThreadCount::Workers(*count)));
+                let shards = self.shards.iter().map(|count| Some(ThreadCount::Shards(*count)));
+                workers.clone().for_each(|threads| add(Api::MareeEtcd, cores, threads, etcd_steps(Api::MareeEtcd)));
+                shards.chain(workers).for_each(|threads| add(Api::MareeGrpc, cores, threads, vec![partitions]));
+            }
+            return runs;
+        }
         // These come first, because later nodes inherit the CPU affinity that real cores leave to this process.
         for &api in &self.systems {
-            add(api, MANY_CORES, vec![Step { load: Load::IdleMemory, api, operation: Operation::Get }]);
+            add(api, MANY_CORES, None, vec![Step { load: Load::IdleMemory, api, operation: Operation::Get }]);
         }
         let native = [Api::MareeGrpc, Api::MareeRest].into_iter().flat_map(|api| {
             [Operation::Put, Operation::Get].map(|operation| Step { load: Load::BusiestThread, api, operation })
         });
-        add(Api::MareeGrpc, MANY_CORES, native.collect());
+        add(Api::MareeGrpc, MANY_CORES, None, native.collect());
         for &cores in &self.cores {
             for &api in &self.systems {
-                let loads = [(Load::Put, Operation::Put), (Load::Get, Operation::Get), (Load::Watch, Operation::Put)];
-                add(api, cores, loads.map(|(load, operation)| Step { load, api, operation }).to_vec());
+                add(api, cores, None, etcd_steps(api));
             }
-            let api = Api::MareeGrpc;
-            add(api, cores, vec![Step { load: Load::Partitions, api, operation: Operation::Put }]);
+            add(Api::MareeGrpc, cores, None, vec![partitions]);
         }
         runs
     }
@@ -150,7 +172,8 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let mut results = Results { mode: machine.mode, rows: Vec::new(), idle: Vec::new() };
     let mut outcome = Ok(());
     for (at, run) in runs.iter().enumerate() {
-        eprintln!("cluster {} of {}: {}, cores: {}", at + 1, runs.len(), run.api, run.cores);
+        let threads = run.threads.map(|threads| format!(", {threads}")).unwrap_or_default();
+        eprintln!("cluster {} of {}: {}, cores: {}{threads}", at + 1, runs.len(), run.api, run.cores);
         outcome = Box::pin(measure(args, &machine, &dir, run, &mut results)).await;
         if outcome.is_err() {
             break;
@@ -188,6 +211,7 @@ async fn start(args: &Args, dir: &RunDirectory, run: &Run) -> Result<Servers, St
         server: args.server.as_deref(),
         launcher: cores.launcher(),
         sandbox_reads: cores.files(),
+        settings: run.threads.map(ThreadCount::setting).into_iter().collect(),
         ..Plan::new(run.api, &config)
     };
     let servers = Servers::start(&plan, dir).await?;
@@ -236,7 +260,8 @@ async fn measure(
             return Err(format!("the leader changed during a measurement; see the logs in {}", dir.path().display()));
         }
         let operation = step.operation.to_string();
-        let row = Row { load: step.load, system: step.api, operation, cores: run.cores, per_second, errors, usage };
+        let (cores, threads) = (run.cores, run.threads);
+        let row = Row { load: step.load, system: step.api, operation, cores, threads, per_second, errors, usage };
         eprintln!("  {row}");
         results.rows.push(row);
     }
@@ -265,5 +290,8 @@ mod tests {
         assert_eq!(runs("cores --cores 1,8 --loads partitions"), [(Api::MareeGrpc, 1, 1), (Api::MareeGrpc, 8, 1)]);
         assert_eq!(runs("cores --loads busiest-thread"), [(Api::MareeGrpc, MANY_CORES, 4)]);
         assert_eq!(runs("cores --loads idle-memory"), [(Api::MareeEtcd, MANY_CORES, 1), (Api::Etcd, MANY_CORES, 1)]);
+        let (etcd_api, native) = ((Api::MareeEtcd, 8, 3), (Api::MareeGrpc, 8, 1));
+        assert_eq!(runs("cores --cores 8 --workers 1,2 --shards 4"), [etcd_api, etcd_api, native, native, native]);
+        assert_eq!(runs("cores --cores 8 --shards 1,2"), [native, native]);
     }
 }

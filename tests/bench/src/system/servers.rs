@@ -54,6 +54,8 @@ pub struct Plan<'a> {
     pub launcher: Vec<OsString>,
     /// Additional files that the sandboxed daemons of Maree-DB may read.
     pub sandbox_reads: Vec<PathBuf>,
+    /// Lines to add to sections that each Maree-DB node's configuration may already have, with the section's name.
+    pub settings: Vec<(&'static str, String)>,
     /// Resource limits per node. Setting any limit requires root.
     pub limits: Limits,
 }
@@ -73,6 +75,7 @@ impl<'a> Plan<'a> {
             has_tls: false,
             launcher: Vec::new(),
             sandbox_reads: Vec::new(),
+            settings: Vec::new(),
             limits: Limits::default(),
         }
     }
@@ -189,6 +192,9 @@ impl Servers {
                 if !plan.sandbox_reads.is_empty() {
                     node.add_setting("server", &format!("sandbox_reads = {:?}", plan.sandbox_reads))
                         .map_err(to_text)?;
+                }
+                for (section, line) in &plan.settings {
+                    node.add_setting(section, line).map_err(to_text)?;
                 }
                 if plan.has_tls {
                     tls::require(node, &server.with_file_name("maree-db-cli")).map_err(to_text)?;

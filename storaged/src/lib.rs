@@ -8,6 +8,7 @@ mod consistency;
 mod disk_error;
 mod exit;
 mod fault_marker;
+mod hangs;
 mod heartbeat;
 pub mod io;
 pub mod log;
@@ -115,6 +116,7 @@ struct Running {
     /// The threads of all readers.
     readers: Vec<JoinHandle<RingError>>,
     probes: Vec<reader::Probe>,
+    watchdog: hangs::Watchdog,
     set: Arc<ShardSet>,
     signals: SignalFd,
 }
@@ -192,6 +194,7 @@ fn start(
         shards,
         readers,
         probes,
+        watchdog: hangs::Watchdog::new(config),
         set,
         signals,
     })
@@ -199,13 +202,14 @@ fn start(
 
 impl Running {
     /// Monitors the threads until one fails or all shards have stopped. Sends heartbeats while every shard and
-    /// reader makes progress (SUP-3) and the state machines respond.
+    /// reader makes progress (SUP-3), no job is hung (SUP-4) and the state machines respond.
     fn watch(mut self) -> ExitReason {
         let mut ready = false;
         loop {
             let has_turned = |shard: &ShardThread| shard.turns.load(Ordering::Relaxed) > shard.turns_seen;
             let hung_readers = self.probes.iter_mut().map(reader::Probe::check).filter(|has_run| !has_run).count();
-            if self.status.is_recent() && hung_readers == 0 && self.shards.iter().all(has_turned) {
+            let has_hang = self.watchdog.finds_hang() || hung_readers > 0;
+            if self.status.is_recent() && !has_hang && self.shards.iter().all(has_turned) {
                 self.shards.iter_mut().for_each(|shard| shard.turns_seen = shard.turns.load(Ordering::Relaxed));
                 self.status_page.heartbeat();
                 if !std::mem::replace(&mut ready, true) {

@@ -5,7 +5,7 @@
 //! leader.
 
 use crate::state::Store;
-use crate::{disk_error, io};
+use crate::{disk_error, hangs, io};
 use flume::{RecvTimeoutError, Sender, bounded};
 use mareedb_ipc::{Cell, Gauge, GroupDigest, StatusPageWriter};
 use std::io::ErrorKind;
@@ -48,6 +48,7 @@ pub fn start(status_page: StatusPageWriter, store: Store, data_dir: PathBuf) -> 
     let updates = Arc::new(AtomicU64::new(0));
     let status = StatusPublisher { _stop: stop, updates: updates.clone(), last_updates: 0, silent_turns: 0 };
     std::thread::Builder::new().name("show".to_owned()).spawn(move || {
+        hangs::register_thread();
         let mut was_missing = false;
         loop {
             let is_missing = update(&status_page, &store, &data_dir);

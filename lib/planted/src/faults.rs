@@ -258,6 +258,7 @@ faults! {
     DeadlineIgnored,
     DecisionForgotten,
     DenialLiftedLocally,
+    DiskWaitIsDeadlock,
     EarlyEndAccepted,
     EarlyReadUnchecked,
     EtcdAccountsShared,

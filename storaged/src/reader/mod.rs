@@ -14,6 +14,7 @@ mod probe;
 pub(crate) use probe::Probe;
 pub use probe::Progress;
 
+use crate::hangs;
 use crate::state::Store;
 use calls::{Call, CallResult, Calls};
 use mareedb_ipc::wire::read::Read;
@@ -209,10 +210,11 @@ impl Reader {
         let takeovers = serving.takeovers;
         let message_bytes = serving.calls.message_bytes();
         self.progress.is_reading.store(true, Ordering::Relaxed);
-        let outcome = MutexGuard::unlocked(serving, || match &call.read {
+        let read = || match &call.read {
             Read::Keys(read) => CallResult::Keys(self.store.read(read)),
             Read::LocalQuery(local_query) => CallResult::LocalQuery(self.store.local_query(local_query, message_bytes)),
-        });
+        };
+        let outcome = MutexGuard::unlocked(serving, || hangs::watched(read));
         serving.calls.finish((deadline, call), outcome);
         if serving.takeovers == takeovers {
             serving.may_be_long = false;

@@ -12,7 +12,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Default)]
 pub struct Progress {
     pub(super) turns: AtomicU64,
-    /// Whether the thread is in the store. It may then be waiting for a stalled disk, which a restart would not fix.
+    /// Whether the thread is in the store. It may then be waiting for a stalled disk, so only [`crate::hangs`]
+    /// can tell whether it is hung.
     pub(super) is_reading: AtomicBool,
 }
 

@@ -5,6 +5,7 @@ use super::full_disk::FullDisk;
 use super::set::FIRST_SHARD;
 use super::threads::{Installed, Request, Shared};
 use crate::exit::ExitReason;
+use crate::hangs;
 use crate::state::StoreError;
 use bytes::Bytes;
 use mareedb_ipc::Gauge;
@@ -29,7 +30,7 @@ const FULL_DISK_RETRY: Duration = Duration::from_secs(10);
 pub(super) fn serve(shared: &Shared) -> Result<(), ExitReason> {
     let mut finished = None;
     while let Some((group, job)) = shared.applies.next(finished) {
-        serve_one(shared, group, job)?;
+        hangs::watched(|| serve_one(shared, group, job))?;
         finished = Some(group);
     }
     Ok(())

@@ -20,6 +20,7 @@ use super::responses::Responder;
 use super::set::{FIRST_SHARD, ShardSet};
 use super::{Parts, apply, integrity_checks, maintenance, segment_files};
 use crate::exit::ExitReason;
+use crate::hangs;
 use crate::io::Disk;
 use crate::log::{FileWork, Log, Plan};
 use crate::state::{Selection, Store, StoreError};
@@ -208,6 +209,7 @@ fn spawn(
     let full_name = if shared.shard == FIRST_SHARD { name.to_owned() } else { format!("{name}-{}", shared.shard) };
     let shared = shared.clone();
     let thread = std::thread::Builder::new().name(full_name).spawn(move || {
+        hangs::register_thread();
         let run = std::panic::AssertUnwindSafe(|| serve(&shared));
         let result = std::panic::catch_unwind(run).unwrap_or_else(|payload| Err(ExitReason::panicked(name, &*payload)));
         if let Err(reason) = result {
@@ -245,7 +247,7 @@ pub(super) fn create_one(shared: &Shared, job: &CreateReplica, full: &mut FullDi
 
 fn read(shared: &Shared, jobs: &Receiver<ReadJob>) -> Result<(), ExitReason> {
     let disk = shared.disk();
-    jobs.iter().try_for_each(|job| read_one(shared, &*disk, job))
+    jobs.iter().try_for_each(|job| hangs::watched(|| read_one(shared, &*disk, job)))
 }
 
 pub(super) fn read_one(shared: &Shared, disk: &dyn Disk, job: ReadJob) -> Result<(), ExitReason> {

@@ -1,10 +1,15 @@
 //! Tests nodes in which single threads have stopped.
 
-use crate::support::{TIMEOUT, await_json, healthy, healthy_three, put_ok, test_cluster};
+use crate::support::{
+    TIMEOUT, await_json, healthy, healthy_three, poll_until, put_file, put_ok, server_with_faults, test_cluster,
+    test_cluster_of,
+};
 use mareedb_testbed::cluster::Node;
+use nix::sys::stat::Mode;
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use std::fs;
+use std::os::unix::fs::OpenOptionsExt;
 use std::time::Duration;
 
 /// Returns the ids of a daemon's threads whose names start with `prefix`.
@@ -77,4 +82,59 @@ async fn sup_3_storaged_is_restarted_if_one_of_its_shards_or_readers_hangs() {
         node.await_restart("storaged", pid, TIMEOUT).await.unwrap();
         put_ok(node, "k", b"v").await;
     }
+}
+
+/// Makes a job of storaged hang (see storaged/src/hangs/injected.rs). A write and a read provide the job.
+async fn inject_hang(node: &Node, hang: &str) {
+    put_file(node, "hang", hang);
+    let is_taken = || !node.data.join("hang").exists();
+    poll_until(async || is_taken().then_some(()).ok_or("storaged has not read the file".into())).await;
+    let mut client = node.client();
+    tokio::spawn(async move { drop((client.put("job", b"v").await, client.get("/v1/kv/job").await)) });
+}
+
+async fn assert_restarts_after(action: &str) {
+    let testbed = healthy(test_cluster_of(server_with_faults(), 1, "")).await;
+    let node = &testbed.cluster.nodes[0];
+    for thread in ["apply", "reader"] {
+        let pid = node.daemon_pid("storaged").unwrap();
+        inject_hang(node, &format!("{thread} {action}")).await;
+        node.await_restart("storaged", pid, TIMEOUT).await.unwrap();
+        let log = fs::read_to_string(&node.log).unwrap().to_lowercase();
+        let is_report = |line: &str| ["makes no progress", thread, action].iter().all(|word| line.contains(word));
+        assert!(log.lines().any(is_report), "{log}");
+        put_ok(node, "k", b"v").await;
+    }
+}
+
+/// SUP-4
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sup_4_storaged_is_restarted_if_a_read_or_an_apply_is_deadlocked() {
+    if !fs::exists("/proc/self/wchan").unwrap() {
+        return eprintln!("SKIPPED: the kernel does not report what a thread waits for");
+    }
+    assert_restarts_after("deadlock").await;
+}
+
+/// SUP-4
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sup_4_storaged_is_restarted_if_a_read_or_an_apply_spins() {
+    assert_restarts_after("spin").await;
+}
+
+/// SUP-4
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sup_4_storaged_keeps_running_while_an_apply_waits_for_the_disk() {
+    let testbed = healthy(test_cluster_of(server_with_faults(), 1, "")).await;
+    let node = &testbed.cluster.nodes[0];
+    let (pid, disk) = (node.daemon_pid("storaged"), node.data.join("disk"));
+    nix::unistd::mkfifo(&disk, Mode::S_IRUSR | Mode::S_IWUSR).unwrap();
+    inject_hang(node, "apply disk").await;
+    // This is twice the time after which a deadlock ends in a restart.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    // This ends the wait, and fails unless the apply is still waiting.
+    let opened = fs::File::options().write(true).custom_flags(libc::O_NONBLOCK).open(&disk).map(drop);
+    assert!(opened.is_ok(), "{opened:?}\n{}", node.log_tail());
+    put_ok(node, "k", b"v").await;
+    assert_eq!(node.daemon_pid("storaged"), pid);
 }

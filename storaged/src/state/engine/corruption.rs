@@ -1,6 +1,7 @@
 //! Detects and locates corruption in tables (DUR-2). lsm-tree verifies each block that it reads, but its errors name
 //! neither the file nor the position.
 
+use crate::hangs;
 use crate::state::error::StoreError;
 use lsm_tree::CompressionType;
 use lsm_tree::table::Block;
@@ -30,6 +31,7 @@ pub(crate) fn check_table(path: &Path, checksum: u128) -> Result<(), StoreError>
     };
     let mut hasher = xxhash_rust::xxh3::Xxh3::new();
     while let bytes @ [_, ..] = file.fill_buf()? {
+        hangs::progress();
         hasher.update(bytes);
         let read = bytes.len();
         file.consume(read);

@@ -2,6 +2,7 @@
 
 use super::long_keys;
 use super::merge::{Direction, Entries};
+use crate::hangs;
 use bytes::Bytes;
 use lsm_tree::{InternalValue, Slice};
 use parking_lot::RwLock;
@@ -72,6 +73,7 @@ impl Memtable {
 
     pub(super) fn extend(&self, changes: impl IntoIterator<Item = (Vec<u8>, Option<Bytes>)>, seqno: u64) {
         for (key, value) in changes {
+            hangs::progress();
             self.bytes
                 .fetch_add(super::table::pair_bytes(&key, value.as_deref().unwrap_or_default()), Ordering::Relaxed);
             let (key, newest) = (Key::new(Slice::from(key)), (seqno, value.as_deref().map(Slice::from)));

@@ -1,5 +1,6 @@
 //! Merges sorted sources into the newest entry of each key.
 
+use crate::hangs;
 use crate::state::error::StoreError;
 use lsm_tree::{InternalValue, Slice};
 use std::cmp::Ordering;
@@ -60,6 +61,7 @@ impl<'a> Merge<'a> {
     }
 
     fn advance(&mut self, mut source: Entries<'a>) -> Result<(), StoreError> {
+        hangs::progress();
         let direction = self.direction;
         if let Some(entry) = source.next().transpose()?.filter(|it| direction.reaches(&it.key.user_key, &self.end)) {
             let is_later =

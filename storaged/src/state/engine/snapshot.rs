@@ -5,6 +5,7 @@ use super::memtable::Memtable;
 use super::merge::{Direction, Entries, Merge};
 use super::table::{FAMILIES, Table};
 use super::{Contents, Layer, Pair};
+use crate::hangs;
 use crate::state::error::StoreError;
 use bytes::Bytes;
 use lsm_tree::{InternalValue, Slice};
@@ -78,6 +79,7 @@ impl Snapshot {
     }
 
     fn entry(&self, key: &[u8]) -> Result<Option<InternalValue>, StoreError> {
+        hangs::progress();
         let unflushed = self.unflushed().find_map(|source| match source {
             Source::Memory(memtable) => memtable.get(key, self.seqno).map(Ok),
             Source::Tables(run) => levels::find([run], key).transpose(),
@@ -161,6 +163,7 @@ impl RecentRun<'_> {
     /// are not consulted, so this suits only pairs that never change.
     pub(crate) fn visit(&self, mut visit: impl FnMut(&[u8], Bytes) -> bool) -> Result<(), StoreError> {
         let mut continues = |InternalValue { key, value }| {
+            hangs::progress();
             let is_match = *key.user_key <= *self.last && key.seqno >= self.since && !key.is_tombstone();
             is_match && visit(&key.user_key, Bytes::from_owner(value))
         };

@@ -259,6 +259,7 @@ impl TableDir {
     pub(super) fn open(&self, ListedTable { id, checksum }: ListedTable) -> Result<Table, StoreError> {
         self.next_id.fetch_max(id.saturating_add(1), Ordering::Relaxed);
         let (path, damage) = (self.path.join(id.to_string()), OnceLock::new());
+        crate::hangs::progress();
         corruption::check_section_count(&path, checksum)?;
         let (cache, descriptors) = (self.cache.clone(), Some(self.descriptors.clone()));
         let inner = lsm_tree::Table::recover(

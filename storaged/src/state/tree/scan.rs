@@ -161,9 +161,22 @@ fn thread_time() -> Duration {
 #[cfg(test)]
 mod tests {
     use super::super::{Tree, after_prefix};
+    use crate::hangs::steps_of;
     use bytes::Bytes;
     use lsm_tree::Cache;
     use std::sync::Arc;
+
+    /// SUP-4: otherwise a large command would count as spinning.
+    #[test]
+    fn writes_gets_and_scans_of_tombstones_report_progress_for_each_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let tree = Tree::create(&dir.path().join("tree"), Arc::new(Cache::with_capacity_bytes(1 << 20))).unwrap();
+        let keys = || (0..100).map(|number| vec![b'd', number]);
+        assert!(steps_of(|| _ = tree.write(keys().map(|key| (key, None))).publish()) >= 100);
+        let pin = tree.pin();
+        assert!(steps_of(|| assert!(keys().all(|key| pin.get(&key).unwrap().is_none()))) >= 100);
+        assert!(steps_of(|| assert_eq!(pin.current_range(b"d".to_vec(), after_prefix(b"d")).count(), 0)) >= 100);
+    }
 
     /// Models a queue in which a long-running job precedes the finished ones.
     #[test]

@@ -250,6 +250,7 @@ impl ValueFiles {
             let at = pointer.offset;
             StoreError::Damaged(format!("{}: corrupt value at byte {at}", path.display()))
         };
+        crate::hangs::progress();
         let mut value = vec![0; pointer.bytes as usize];
         match self.handle(pointer.file)?.file().read_exact_at(&mut value, pointer.offset) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(damaged()),

@@ -5,6 +5,7 @@ use crate::support::{
     test_cluster_of,
 };
 use mareedb_testbed::cluster::Node;
+use mareedb_testbed::tls::Protection;
 use nix::sys::stat::Mode;
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
@@ -55,6 +56,25 @@ async fn live_13_a_leader_keeps_its_term_while_all_of_its_workers_are_blocked() 
     while_stopped(&workers, || std::thread::sleep(Duration::from_secs(3)));
     put_ok(follower, "k", b"v").await;
     assert_eq!(term().await, before, "{}", follower.log_tail());
+}
+
+/// LIVE-13: stopped threads stand for a storm of handshakes that never ends.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn live_13_waiting_handshakes_delay_neither_connected_clients_nor_other_nodes() {
+    let testbed = healthy(test_cluster(3, "").protected_by(Protection::Tls)).await;
+    let leader = testbed.cluster.leader().await.unwrap();
+    let (leader, follower) = (&testbed.cluster.nodes[leader], &testbed.cluster.nodes[(leader + 1) % 3]);
+    let (mut connected, runtime) = (leader.client(), tokio::runtime::Handle::current());
+    assert_eq!(connected.put("k", b"v").await.unwrap().status, 200);
+    let (mut new, mut other) = (leader.client(), follower.client());
+    let writes = async {
+        let waited = tokio::time::timeout(Duration::from_secs(1), new.put("k", b"v")).await;
+        assert!(waited.is_err(), "the key exchange ran on another thread");
+        assert_eq!(connected.put("k", b"v").await.unwrap().status, 200);
+        assert_eq!(other.put("k", b"v").await.unwrap().status, 200);
+    };
+    while_stopped(&threads(leader, "gatewayd", "tls-clients"), || runtime.block_on(writes));
+    put_ok(leader, "k", b"v").await;
 }
 
 /// SUP-3

@@ -12,7 +12,7 @@
 //! A client's stale reads are not checked for monotonicity. The API does not guarantee it, because different nodes may
 //! serve them.
 
-use super::source::{may_have_written, source};
+use super::source::{Source, may_have_written, source, written};
 use crate::{Call, Consistency, History, Object, Operation, Outcome, Report, Response};
 use std::collections::HashMap;
 
@@ -89,7 +89,12 @@ fn unnumbered_deletion(operations: &[&Operation]) -> Option<u64> {
 }
 
 fn check_key(object: Object<'_>, operations: &[&Operation], report: &mut Report) {
-    let mut known: HashMap<&str, u64> = HashMap::new();
+    let mut writers: HashMap<&str, Vec<&Operation>> = HashMap::new();
+    for operation in operations {
+        if let Some(value) = written(&operation.call) {
+            writers.entry(value).or_default().push(operation);
+        }
+    }
     let versions = versions(operations);
     let unnumbered_deletion = unnumbered_deletion(operations);
     for operation in operations {
@@ -103,19 +108,10 @@ fn check_key(object: Object<'_>, operations: &[&Operation], report: &mut Report)
         }
         report.operations += 1;
         if let Some(text) = value {
-            // A value that may have been written by a given time may also have been written by any later time.
-            let end = operation.end_ns.unwrap_or(u64::MAX);
-            if known.get(text.as_str()).is_none_or(|&since| since > end) {
-                match source(text, operation, operations) {
-                    super::source::Source::Possible(writers) => {
-                        let since = writers.iter().map(|writer| writer.start_ns).min();
-                        known.insert(text, since.unwrap_or(end));
-                    }
-                    impossible => {
-                        impossible.report_if_impossible(object, text, operation, report);
-                        continue;
-                    }
-                }
+            let found = source(text, operation, writers.get(text.as_str()).map_or(&[][..], Vec::as_slice));
+            if !matches!(found, Source::Possible(_)) {
+                found.report_if_impossible(object, text, operation, report);
+                continue;
             }
         }
         if let Consistency::At(at) = consistency {

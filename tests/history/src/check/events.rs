@@ -41,9 +41,10 @@ impl Watch {
         self.prefixes.iter().any(|prefix| key.starts_with(prefix))
     }
 
-    /// Returns the revision up to which the watch has received all changes.
+    /// Returns the revision up to which the watch has received all changes. Only the last message counts, because
+    /// progress that goes back is a violation.
     pub fn progress(&self) -> u64 {
-        self.messages.iter().map(|(revision, _)| *revision).fold(self.from, u64::max)
+        self.messages.last().map_or(self.from, |(revision, _)| self.from.max(*revision))
     }
 
     /// Returns all changes that the watch has received.
@@ -73,8 +74,8 @@ pub fn check(watches: &[Watch], writes: &[Change]) -> Report {
 }
 
 fn check_one(watch: &Watch, known: &Known<'_>) -> Result<(), (&'static str, String)> {
-    let mut pending =
-        known.iter().filter(|((revision, key), _)| *revision > watch.from && watch.covers(key)).peekable();
+    let later = known.range((watch.from.saturating_add(1), b"".as_slice())..);
+    let mut pending = later.filter(|((_, key), _)| watch.covers(key)).peekable();
     let (mut progress, mut last, mut before) = (watch.from, (0, &[][..]), BTreeMap::new());
     let at = |(revision, key): (u64, &[u8])| format!("'{}' at revision {revision}", key.escape_ascii());
     for (revision, changes) in &watch.messages {

@@ -26,7 +26,7 @@ pub(super) fn may_have_written(operation: &Operation) -> bool {
     !matches!(operation.outcome, Outcome::Failed(_) | Outcome::Ok(Response::Swapped { succeeded: false, .. }))
 }
 
-/// Finds the operations that may have written the value that `read` observed. `all` holds all operations on the key.
+/// Finds the operations that may have written the value that `read` observed. `all` includes all its writes.
 pub(super) fn source<'a>(text: &str, read: &Operation, all: &[&'a Operation]) -> Source<'a> {
     let tried: Vec<&'a Operation> =
         all.iter().copied().filter(|operation| written(&operation.call) == Some(text)).collect();

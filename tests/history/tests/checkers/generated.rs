@@ -1,9 +1,10 @@
 //! Tests with long generated histories. A correct store must pass, even with unknown outcomes, and each anomaly must be
 //! detected.
 
+use crate::support::{get_at, ok, put, value, written};
 use mareedb_history::check::{self, Options};
 use mareedb_history::generate::{Anomaly, Generator, Kind, Plan};
-use mareedb_history::{History, Outcome, Verdict, chunks, json};
+use mareedb_history::{Consistency, History, Outcome, Verdict, chunks, json};
 
 fn plan(seed: u64) -> Plan {
     Plan { unknown_per_mille: 60, ..Plan::new(seed, 4000) }
@@ -43,6 +44,21 @@ fn many_clients_on_few_objects() {
         let reports = check::all(&history, &Options::default());
         assert_eq!(check::verdict(&reports), Verdict::Holds, "seed {seed}: {reports:#?}");
     }
+}
+
+/// A checker that is quadratic in the operations on one object would exceed the time limit of this test.
+#[test]
+fn one_key_with_hundreds_of_thousands_of_operations() {
+    let pair = |number: u64| {
+        let (text, at) = (number.to_string(), number * 10);
+        let read = value(Some(&text), Some(number));
+        [
+            ok(0, at, at + 1, put("k", &text), written(number)),
+            ok(1, at + 2, at + 3, get_at("k", Consistency::Stale), read),
+        ]
+    };
+    let history = crate::support::history((1..=200_000).flat_map(pair).collect());
+    assert_eq!(check::verdict(&check::all(&history, &Options::default())), Verdict::Holds);
 }
 
 /// Generates 20 histories with the anomaly, and returns the number in which `checkers[0]` finds a violation. Only the

@@ -21,6 +21,7 @@ pub mod partitions;
 mod process;
 pub mod release;
 pub mod scale;
+pub mod soak;
 pub mod space;
 pub mod stall;
 pub mod system;

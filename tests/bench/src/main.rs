@@ -37,6 +37,8 @@ enum Command {
     KubernetesStartup(mareedb_bench::kubernetes::startup::Args),
     /// Compare the cost of a large Kubernetes cluster's data and requests with etcd.
     Scale(mareedb_bench::scale::Args),
+    /// Run a Kubernetes cluster's load for hours, and fail unless resource usage and latency level off. Requires root.
+    Soak(mareedb_bench::soak::Args),
     /// Compare memory, idle CPU, disk usage and restart time with etcd.
     Footprint(mareedb_bench::footprint::Args),
     /// Measure the cost of gets and puts with few keys, with many keys, and after many deletions.
@@ -113,6 +115,7 @@ async fn run(command: &Command) -> Result<(), String> {
         Command::Kubernetes(args) => mareedb_bench::kubernetes::run(args).await,
         Command::KubernetesStartup(args) => mareedb_bench::kubernetes::startup::run(args).await,
         Command::Scale(args) => mareedb_bench::scale::run(args).await,
+        Command::Soak(args) => mareedb_bench::soak::run(args).await,
         Command::Footprint(args) => mareedb_bench::footprint::run(args).await,
         Command::Growth(args) => mareedb_bench::growth::run(args).await,
         Command::Overload(args) => mareedb_bench::overload::run(args).await,

@@ -85,6 +85,11 @@ pub fn disk_read(pid: u32) -> Option<u64> {
     field(&text, "read_bytes:")
 }
 
+/// Returns the number of open file descriptors of a process, or `None` if it has exited.
+pub fn descriptors(pid: u32) -> Option<usize> {
+    Some(std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count())
+}
+
 /// Returns the disk usage of a file or directory tree, or 0 if the path does not exist.
 pub fn disk_bytes(path: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;

@@ -2,10 +2,10 @@
 //!
 //! The systems run one after the other, and each loads its data once for all rows of the report.
 
-mod objects;
+pub(crate) mod objects;
 mod operations;
 mod report;
-mod requests;
+pub(crate) mod requests;
 mod rows;
 
 use crate::local::this_server;

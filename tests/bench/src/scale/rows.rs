@@ -2,7 +2,7 @@
 
 use super::objects::{CONFIG_MAPS, EVENTS, Kind, NODE_LEASES, PODS};
 use super::report::Unit;
-use super::requests::{Endpoints, first_page};
+use super::requests::{COMPACT_INTERVAL, Endpoints, first_page};
 use super::{PROGRESS_INTERVAL, Run};
 use crate::system::bulk::{BulkLoad, Plan};
 use crate::system::{Api, GrpcClient, Servers};
@@ -19,8 +19,8 @@ const STEP: Duration = Duration::from_millis(1_000 / STEPS_PER_SECOND);
 pub(super) const RENEWALS_PER_STEP: u64 = 50;
 /// The number of pods, and of events, that a step of the mixed row writes.
 const CHANGES_PER_STEP: u64 = 5;
-/// kube-apiserver's default for `--etcd-compaction-interval`.
-const COMPACT_INTERVAL: Duration = Duration::from_secs(300);
+/// kube-apiserver's default for `--event-ttl`.
+const EVENT_TTL: Duration = Duration::from_secs(3_600);
 /// A node that uses less than this share of a core is considered idle.
 const IDLE_CORES: f64 = 0.06;
 /// Maximum time to wait for background work after the load.
@@ -83,7 +83,7 @@ impl Run<'_> {
         let mut lease = 0;
         for first in (0..sizes.events.div_ceil(LOAD_PUTS)).map(|step| step * LOAD_PUTS) {
             if first % EVENTS_PER_LEASE == 0 {
-                lease = self.endpoints.grant().await?;
+                lease = self.endpoints.grant(EVENT_TTL).await?;
             }
             self.endpoints.write(EVENTS, first..sizes.events.min(first + LOAD_PUTS), sizes.events, lease).await?;
         }
@@ -179,7 +179,7 @@ impl Run<'_> {
     pub(super) async fn mixed(&mut self) -> Result<(), String> {
         let (sizes, endpoints, steps) = (self.sizes, &self.endpoints, self.args.seconds * STEPS_PER_SECOND / 4);
         let (meter, lease, first) =
-            (Meter::start(&self.servers), endpoints.grant().await?, endpoints.revision().await?);
+            (Meter::start(&self.servers), endpoints.grant(EVENT_TTL).await?, endpoints.revision().await?);
         let watches = (0..self.servers.count()).map(async |_| {
             endpoints.watch(first).await?.receive(steps * (RENEWALS_PER_STEP + 2 * CHANGES_PER_STEP)).await
         });
@@ -192,18 +192,9 @@ impl Run<'_> {
                 futures::future::try_join_all(watches),
             )
         };
-        // Like kube-apiserver, compact up to the revision of the previous round.
-        let compactions = async {
-            endpoints.compact(first).await?;
-            let mut previous = first + 1;
-            loop {
-                sleep(COMPACT_INTERVAL).await;
-                endpoints.compact(std::mem::replace(&mut previous, endpoints.revision().await?)).await?;
-            }
-        };
         let longest: Result<Duration, String> = tokio::select! {
             results = Box::pin(work) => results.map(|(renewal, ..)| renewal),
-            failure = compactions => failure,
+            Err(reason) = endpoints.compact_periodically(first, COMPACT_INTERVAL) => Err(reason),
         };
         self.record("mixed load: longest lease renewal", Unit::Ms, longest?.as_secs_f64() * 1e3);
         self.record_cost("mixed load", &meter);

@@ -122,6 +122,18 @@ def soak(first: int) -> list[Step]:
     ]
 
 
+def kubernetes_soak(_: int) -> list[Step]:
+    """Runs a Kubernetes cluster's load. Whether the resource usage levels off is judged only after an hour."""
+    reason = "" if os.geteuid() == 0 else "this needs root"
+    soak = f"{BIN}/maree-db-bench soak --dir {BIN.parent}/soak --json {BIN.parent}/soak.json"
+    return [Step("soak", lambda s: f"{soak} --seconds {s:.0f}", True, reason)]
+
+
+def porcupine(_: int) -> list[Step]:
+    """Checks histories of real nodes with a checker from outside this project."""
+    return [fixed("histories", "tests/porcupine/run")]
+
+
 def guide(_: int) -> list[Step]:
     parts = "raft", "bft", "sizes", "discovery", "source", *(f"from-{version}" for version in RELEASES)
     return [fixed(part, f"scripts/guide {part}") for part in parts]
@@ -156,6 +168,8 @@ JOBS: dict[str, tuple[int, Callable[[int], list[Step]]]] = {
     "splits": (1, splits),
     "kubernetes": (1, kubernetes),
     "round-trip": (1, round_trip),
+    "porcupine": (1, porcupine),
+    "kubernetes-soak": (1, kubernetes_soak),
     "seeds": (2, seeds),
     "soak": (2, soak),
 }

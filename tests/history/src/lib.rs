@@ -9,9 +9,10 @@
 //! The existing Rust checker, in [stateright](https://docs.rs/stateright), is designed for the short histories of a
 //! model checker. It does not memoize visited states, copies the remaining history at each step, allows one pending
 //! operation per thread, and returns only yes or no. A chaos run has hundreds of operations per key, many of which
-//! never complete, and needs an explanation of each violation. Porcupine is written in Go, and its Rust ports are
-//! unmaintained. [`linear`] builds on the ideas of these checkers and the papers behind them. Tests compare it with
-//! stateright and with an exhaustive search on small histories.
+//! never complete, and needs an explanation of each violation. Porcupine and its Rust port take time exponential in
+//! the number of operations that never complete. [`linear`] builds on the ideas of these checkers and the papers behind
+//! them. Tests compare it with stateright and with an exhaustive search on small histories, and `tests/porcupine/`
+//! confirms recorded histories with the Rust port.
 //!
 //! `docs/internals/reliability-checkers.md` lists what each checker finds, and how to run external checkers on the same
 //! histories.

@@ -11,7 +11,7 @@ mod thread_counts;
 
 use crate::growth::cores::Cores;
 use crate::output::write_json;
-use crate::partitions::{await_partitions, cli, split_and_balance};
+use crate::partitions::{await_partitions, cli, split};
 use crate::system::{Api, Operation, Plan, Servers, check_installed, key};
 use clap::ValueEnum;
 use clap::builder::RangedU64ValueParser;
@@ -220,8 +220,8 @@ async fn start(args: &Args, dir: &RunDirectory, run: &Run) -> Result<Servers, St
 }
 
 /// Splits the keys evenly, and makes one node the leader of all partitions.
-async fn lead_partitions(nodes: &[Node], leader: &Node) -> Result<(), String> {
-    split_and_balance(nodes, (1..PARTITIONS).map(|number| key(number * KEYS / PARTITIONS))).await?;
+async fn lead_partitions(leader: &Node) -> Result<(), String> {
+    split(leader, (1..PARTITIONS).map(|number| key(number * KEYS / PARTITIONS)))?;
     for partition in await_partitions(leader, "the splits", |all| all.len() as u64 == PARTITIONS).await? {
         cli(leader, &["partition", "move", &partition.id.to_string(), "--leader", &leader.name])?;
     }
@@ -240,7 +240,7 @@ async fn measure(
     let servers = Box::pin(start(args, dir, run)).await?;
     let node = servers.leader(None).await.ok_or("no node reports a leader")?;
     if let Some(cluster) = servers.cluster().filter(|_| run.api == Api::MareeGrpc) {
-        lead_partitions(&cluster.nodes, &cluster.nodes[node]).await?;
+        lead_partitions(&cluster.nodes[node]).await?;
     }
     let (time, processes) = (Duration::from_secs(args.seconds), servers.all_processes());
     for &step in &run.steps {

@@ -67,7 +67,7 @@ pub(crate) fn cli(node: &Node, arguments: &[&str]) -> Result<(), String> {
     output.status.success().then_some(()).ok_or_else(reason)
 }
 
-fn split(node: &Node, boundaries: impl Iterator<Item = String>) -> Result<(), String> {
+pub(crate) fn split(node: &Node, boundaries: impl Iterator<Item = String>) -> Result<(), String> {
     let boundaries: Vec<String> = boundaries.collect();
     let arguments = ["partition", "split"].into_iter().chain(boundaries.iter().map(String::as_str));
     cli(node, &arguments.collect::<Vec<_>>())

@@ -41,6 +41,11 @@ pub fn of_revision(revision: u64) -> u64 {
     revision >> COUNTER_BITS
 }
 
+/// Returns the highest revision that can be assigned at a time in Unix milliseconds.
+pub fn last_revision_at(unix_ms: u64) -> u64 {
+    (unix_ms << COUNTER_BITS) | ((1 << COUNTER_BITS) - 1)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

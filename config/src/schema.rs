@@ -215,6 +215,10 @@ pub struct Storage {
     pub history_ms: u64,
     /// Storage quota. When the data exceeds it, commands that would grow the store are rejected. 0 disables the quota.
     pub quota_bytes: u64,
+    /// Whether this node rejects requests for native keys until a [restore](backup.md#restore) has filled them, so that
+    /// clients never see an empty store. It has no effect once the cluster has had such keys. Set it on all members.
+    /// Since 0.4.
+    pub await_data: bool,
     /// Space that each group uses for its most recent TamperLock leaves, at 50 bytes per write. No new receipts can be
     /// issued for older writes. At least 65,536. Since 0.2.
     pub proofs_bytes: u64,
@@ -261,6 +265,7 @@ impl Default for Storage {
             cache_bytes: 32 << 20,
             history_ms: 300_000,
             quota_bytes: 0,
+            await_data: false,
             proofs_bytes: 64 << 20,
             seal_interval_ms: 86_400_000,
             stall_limit_ms: 500,

@@ -2,7 +2,7 @@
 
 mod restore;
 
-pub use restore::Restore;
+pub use restore::{Restore, check_failure};
 
 use crate::connect::with_members;
 use crate::failure::{Exit, Failure};

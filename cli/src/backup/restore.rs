@@ -69,7 +69,7 @@ async fn abandon(client: &Client, format: Format) -> Result<Exit, Failure> {
 
 /// Converts an error from the pre-restore check. The remedy lists all settings that the backup requires, so that one
 /// restart is enough.
-fn check_failure(error: mareedb_client::Error, backup: &backup::Inspected) -> Failure {
+pub fn check_failure(error: mareedb_client::Error, backup: &backup::Inspected) -> Failure {
     use ErrorCode::{KeyTooLarge, QuotaExceeded, ValueTooLarge};
     match error.into() {
         Failure::Api(error) if matches!(error.code, KeyTooLarge | ValueTooLarge | QuotaExceeded) => {

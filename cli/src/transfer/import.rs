@@ -1,7 +1,8 @@
-//! The `import` command, which validates the entire input and then writes it in multiple transactions.
+//! The `import` command, which validates the entire input and then writes it in multiple transactions, unless it
+//! replaces a key space.
 
 use super::file::{self, Entries, Entry};
-use super::{FileFormat, PassOptions, Space, etcd, snapshot};
+use super::{FileFormat, PassOptions, Space, etcd, replacement, snapshot};
 use crate::failure::{Exit, Failure};
 use crate::kv::bytes_of;
 use crate::output::{self, Format, readable};
@@ -51,7 +52,7 @@ pub struct Import {
     #[command(flatten)]
     access: etcd::Access,
     /// The key space to import into; native by default. The etcd key space must be unused or replaced, and keeps the
-    /// source's revisions and leases.
+    /// source's revisions and leases. --replace needs this option.
     #[arg(long, value_enum)]
     space: Option<Space>,
     /// Import only the etcd keys with this prefix.
@@ -90,7 +91,7 @@ fn remaining_ms(entry: &Entry) -> Option<u64> {
 async fn probe(client: &Client, entry: &Entry) -> Result<(), mareedb_client::Error> {
     let never = v1::Compare { op: v1::compare::Operator::Less.into(), ..compare::absent(&entry.key) };
     let put =
-        to_put(&Entry { ttl_ms: entry.on_expiry.as_ref().map(|_| TTL_MS_MIN), expires_unix_ms: None, ..entry.clone() });
+        to_op(&Entry { ttl_ms: entry.on_expiry.as_ref().map(|_| TTL_MS_MIN), expires_unix_ms: None, ..entry.clone() });
     let request =
         v1::TxnRequest { compare: vec![never], success: put.into_iter().collect(), ..v1::TxnRequest::default() };
     client.txn_by(request).await.map(drop)
@@ -137,7 +138,7 @@ fn is_invalid_request(error: &mareedb_client::Error) -> bool {
 }
 
 /// Converts an entry to a put. Returns `None` if the entry has expired.
-fn to_put(entry: &Entry) -> Option<v1::Op> {
+pub(super) fn to_put(entry: &Entry) -> Option<v1::op::Put> {
     let ttl_ms = entry.ttl_ms.or(remaining_ms(entry).map(|remaining| match remaining {
         0 if entry.on_expiry.is_none() => 0,
         // An expired entry with `on_expiry` gets the minimum TTL, so that its expiry write still happens.
@@ -150,7 +151,11 @@ fn to_put(entry: &Entry) -> Option<v1::Op> {
         lease: 0,
         on_expiry: entry.on_expiry.clone().filter(|_| ttl_ms.is_some()),
     };
-    (ttl_ms != Some(0)).then_some(v1::Op { op: Some(v1::op::Op::Put(put)) })
+    (ttl_ms != Some(0)).then_some(put)
+}
+
+fn to_op(entry: &Entry) -> Option<v1::Op> {
+    to_put(entry).map(|put| v1::Op { op: Some(v1::op::Op::Put(put)) })
 }
 
 /// Returns whether an entry would overwrite the key of a lock's holder or waiter, which would make that client lose the
@@ -244,7 +249,7 @@ async fn write(
         let are_locks = try_join_all(batch.iter().map(|entry| is_in_lock_queue(client, entry))).await;
         let are_locks = are_locks.map_err(Failure::rerunnable)?;
         let others = batch.iter().zip(&are_locks).filter(|(_, is_lock)| !**is_lock);
-        let success: Vec<v1::Op> = others.filter_map(|(entry, _)| to_put(entry)).collect();
+        let success: Vec<v1::Op> = others.filter_map(|(entry, _)| to_op(entry)).collect();
         let kept = are_locks.iter().filter(|is_lock| **is_lock).count() as u64;
         let puts = success.len() as u64;
         let result = match puts {
@@ -369,6 +374,10 @@ impl Import {
 
     /// Returns whether the node treats this import as a restore, which needs a privilege instead of access to keys.
     pub fn is_restore(&self) -> bool {
+        self.is_for_etcd() || self.replace.replace
+    }
+
+    fn is_for_etcd(&self) -> bool {
         self.space == Some(Space::Etcd)
     }
 
@@ -382,11 +391,11 @@ impl Import {
         pass_options: PassOptions<'_>,
         format: Format,
     ) -> Result<Exit, Failure> {
-        if let Some(path) = self.file.as_ref().filter(|_| self.is_restore()) {
+        if let Some(path) = self.file.as_ref().filter(|_| self.is_for_etcd()) {
             let options = self.load_options();
             return Box::pin(etcd::import_file(path, !self.skip_hash_check, connection, options, format)).await;
         }
-        if self.is_restore() {
+        if self.is_for_etcd() {
             let Some(url) = self.etcd.as_ref().filter(|_| self.prefix.is_none()) else {
                 let reason = "--space etcd imports a whole etcd: omit --prefix";
                 return Err(Failure::Usage(reason.into()));
@@ -405,8 +414,12 @@ impl Import {
                 false => Box::pin(etcd::migrate(&source, &load)).await,
             };
         }
-        if self.replace.replace || self.follow.follow {
-            return Err(Failure::Usage("--replace and --follow need --space etcd; nothing was imported".into()));
+        if self.follow.follow {
+            return Err(Failure::Usage("--follow needs --space etcd; nothing was imported".into()));
+        }
+        // A forgotten --space etcd must not delete the native keys.
+        if self.replace.replace && self.space.is_none() {
+            return Err(Failure::Usage("--replace needs --space etcd or --space native; nothing was imported".into()));
         }
         let Input { file: input, name } = self.input(&connection).await?;
         if snapshot::bolt::has_magic(&input) {
@@ -424,6 +437,17 @@ impl Import {
         let (total, longest, spans) = self.check(&input).map_err(validation_error)?;
         if total == 0 {
             output::to_stderr(&format!("note: {} is empty: it has no keys\n", name.display()));
+        }
+        let changed = |error| input_error(error, "The file changed during the import.");
+        if self.replace.replace {
+            let source = replacement::Source {
+                entries: &|| entries(&input, self.syntax()),
+                total: usize::try_from(total).expect("a usize has 64 bits"),
+                changed: &changed,
+            };
+            let counts = Box::pin(replacement::run(connection, &source, self.replace, self.dry_run)).await?;
+            let written = if self.dry_run { 0 } else { counts.keys };
+            return self.report(total, Tally { written, expired: counts.expired, ..Tally::default() }, format);
         }
         let client = &Client::from(connection).with_members().await?;
         for entry in longest.iter().flatten() {
@@ -445,7 +469,6 @@ impl Import {
         let done = Tally { line: 1, ..Tally::default() };
         let mut writer = BatchWriter { client, total, done, progress: Progress::new() };
         if !self.dry_run {
-            let changed = |error| input_error(error, "The file changed during the import.");
             if let Err(failure) = until_signal(writer.write_all(input, self.syntax(), changed)).await {
                 writer.progress.show("");
                 output::to_stderr(&format!(
@@ -458,8 +481,14 @@ impl Import {
                 return Err(failure);
             }
         }
-        let Tally { written, expired, kept, .. } = writer.done;
+        let done = writer.done;
         drop(writer);
+        self.report(total, done, format)
+    }
+
+    /// Prints the summary of an import of `total` entries into the native key space.
+    fn report(&self, total: u64, done: Tally, format: Format) -> Result<Exit, Failure> {
+        let Tally { written, expired, kept, .. } = done;
         if kept > 0 {
             output::to_stderr(&format!(
                 "note: {kept} keys were left unchanged, because clients are using them to hold or wait for locks\n"

@@ -4,6 +4,7 @@ mod etcd;
 mod export;
 mod file;
 mod import;
+mod replacement;
 mod snapshot;
 
 pub use etcd::{FenceKeeper, PassOptions, warn_if_disabled};

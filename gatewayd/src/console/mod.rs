@@ -168,6 +168,7 @@ impl Console {
             requires_tls: self.router.requires_tls(),
             is_etcd_enabled: self.router.config.etcd.enabled,
             awaits_etcd_data: self.router.config.etcd.await_data,
+            awaits_native_data: self.services.backups.awaits_data(),
             is_restoring: self.services.backups.is_restoring(),
         }
     }

@@ -447,6 +447,7 @@ mod tests {
             requires_tls: false,
             is_etcd_enabled: false,
             awaits_etcd_data: false,
+            awaits_native_data: false,
         };
         let view = crate::router::tests::view(1, 1);
         let diagnosis = diagnose(&input, &view, Vec::new());

@@ -126,6 +126,13 @@ pub(crate) fn verdict(input: &DiagnosticInput<'_>, view: &ClusterView) -> (Verdi
     }
 }
 
+pub(super) fn awaiting_data() -> v1::Reason {
+    finding("AWAITING_DATA", "requests for native keys fail until a restore has filled them (storage.await_data)")
+        .with_summary("The cluster is waiting for its data", "Key-value requests fail with NOT_READY until then.")
+        .with_command("Restore a backup, or remove storage.await_data:", "maree-db-cli restore FILE")
+        .with_runbook("docs/backup.md")
+}
+
 fn restoring() -> v1::Reason {
     let explanation = "Other key-value requests fail with NOT_READY until the restore completes.";
     finding("RESTORING", "a restore is in progress or was interrupted")

@@ -54,6 +54,8 @@ pub(crate) struct DiagnosticInput<'a> {
     pub(crate) is_etcd_enabled: bool,
     /// Whether this node has `etcd.await_data`.
     pub(crate) awaits_etcd_data: bool,
+    /// Whether this node rejects clients because of `storage.await_data`.
+    pub(crate) awaits_native_data: bool,
 }
 
 /// Time without contact after which a peer counts as unreachable.
@@ -246,6 +248,7 @@ pub(crate) fn diagnose(input: &DiagnosticInput<'_>, view: &ClusterView, report_f
     if verdict != Verdict::NoQuorum {
         notices.extend(placement::notices(view));
     }
+    notices.extend(input.awaits_native_data.then(findings::awaiting_data));
     notices.extend(transactions::notices(view));
     notices.extend(chains::notices(&input.chains, input.now_ms));
     let etcd = etcd::status(input, view);

@@ -462,6 +462,10 @@ impl Router {
             // Boxed, because it is rare and would make the future of every request larger.
             Box::pin(self.check_etcd_filled(deadline)).await?;
         }
+        let is_client = caller.client.transport != Transport::Internal;
+        if self.awaits_native_data() && is_client && super::await_data::is_of_native_client(need) {
+            Box::pin(self.check_native_filled(deadline)).await?;
+        }
         Ok(grant)
     }
 

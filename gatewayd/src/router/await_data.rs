@@ -1,13 +1,17 @@
-//! `etcd.await_data`, which keeps etcd clients away from a key space that has not been filled yet (RESTORE-7).
+//! `etcd.await_data` and `storage.await_data`, which keep clients away from a key space that has not been filled yet
+//! (RESTORE-7). From the first step of a restore on, storaged rejects them.
 //!
 //! The revision of the etcd key space is 1 until a client writes or a restore completes, and never returns to 1. The
-//! setting therefore needs no state of its own, and cannot close a key space that has been in use.
+//! first partition records whether it has ever had a key. The settings therefore need no state of their own, and cannot
+//! close a key space that has been in use.
 
 use super::{PartitionRef, Router, restoring};
 use crate::auth::{ReadConsistency, Requirement};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::stable::command::{Op, SCALE_LEVEL};
 use mareedb_ipc::wire::stable::etcd::EtcdRequest;
+use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
 use mareedb_planted::planted;
 use std::sync::atomic::Ordering;
 use tokio::time::Instant;
@@ -16,6 +20,22 @@ use tokio::time::Instant;
 pub(crate) fn awaiting_data() -> ApiError {
     let reason = "the etcd keys are not served until an import or a restore has filled them (etcd.await_data)";
     ApiError::new(ErrorCode::NotReady, reason).with_remedy("Run the import or the restore, or remove the setting.")
+}
+
+/// Returns the error for a request for native keys before they have been filled.
+pub(crate) fn awaiting_native_data() -> ApiError {
+    let reason = "the keys are not served until a restore has filled them (storage.await_data)";
+    let remedy = "Run maree-db-cli restore FILE or import FILE --space native --replace, or remove the setting.";
+    ApiError::new(ErrorCode::NotReady, reason).with_remedy(remedy)
+}
+
+/// Returns whether a request that needs this permission uses the native keys or leases, other than to restore them.
+pub(super) fn is_of_native_client(need: Requirement<'_>) -> bool {
+    use Requirement::{AnyKey, Ranges, Read, Txn, Write};
+    match need {
+        Txn(txn) => !matches!(txn.success[..], [Op::Etcd(_) | Op::Restore(_) | Op::Replace(_) | Op::AbandonRestore]),
+        _ => matches!(need, AnyKey | Read(_) | Write(_) | Ranges(_)),
+    }
 }
 
 /// Returns whether a request that needs this permission is an etcd client's.
@@ -50,6 +70,37 @@ impl Router {
             return Err(if status.is_restoring { restoring() } else { awaiting_data() });
         }
         self.is_etcd_filled.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns whether this node has to call [`Router::check_native_filled`] before it serves a native client.
+    pub(super) fn awaits_native_data(&self) -> bool {
+        planted!(EmptyNativeServed => return false);
+        // A cluster that was split has had keys or a restore, and its requests must not depend on the first partition.
+        self.config.storage.await_data && !self.is_native_filled.load(Ordering::Relaxed) && !self.is_partitioned()
+    }
+
+    /// Fails while this node must not serve native clients.
+    pub(crate) async fn check_native_filled(&self, deadline: Instant) -> Result<(), ApiError> {
+        if !self.awaits_native_data() {
+            return Ok(());
+        }
+        if self.replica_status(ReadConsistency::Local, deadline).await?.level < SCALE_LEVEL {
+            match self.await_level(SCALE_LEVEL, deadline).await {
+                // A cluster that is being upgraded is not new, and its earlier release does not know the query.
+                Err(error) if error.code == ErrorCode::Unsupported && Instant::now() < deadline => return Ok(()),
+                result => result?,
+            }
+        }
+        let is_used = |fresh| async move {
+            let response = self.query_first_partition(LocalQueryKind::IsUsed, fresh, deadline).await;
+            response.map(|response| response == LocalQueryResponse::IsUsed(true))
+        };
+        // The local replica answers without a quorum, but may not have applied the last step of a restore yet.
+        if is_used(ReadConsistency::Local).await != Ok(true) && !is_used(ReadConsistency::Linearizable).await? {
+            return Err(awaiting_native_data());
+        }
+        self.is_native_filled.store(true, Ordering::Relaxed);
         Ok(())
     }
 }

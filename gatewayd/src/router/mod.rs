@@ -31,7 +31,7 @@ mod two_phase;
 mod write;
 
 pub(crate) use authorize::{Authorized, KeyRequest, ReadKey};
-pub(crate) use await_data::awaiting_data;
+pub(crate) use await_data::{awaiting_data, awaiting_native_data};
 pub(crate) use disk_space::{WriteKind, is_low_disk};
 pub(crate) use errors::{as_read_error, lease_unknown, local_query_error, restoring};
 pub(crate) use etcd::ReadFrom;
@@ -132,6 +132,8 @@ pub struct Router {
     highest_seen: std::sync::atomic::AtomicU64,
     /// Whether the etcd key space is known to have been filled. It is maintained only with `etcd.await_data`.
     is_etcd_filled: std::sync::atomic::AtomicBool,
+    /// The same for the native key space and `storage.await_data`.
+    is_native_filled: std::sync::atomic::AtomicBool,
     tickets: tickets::Tickets,
     retry_queues: two_phase::RetryQueues,
     pub(crate) checked_leases: crate::auth::CheckedLeases,
@@ -221,6 +223,7 @@ impl Router {
             disk_space: disk_space::DiskSpace::default(),
             highest_seen: 0.into(),
             is_etcd_filled: false.into(),
+            is_native_filled: false.into(),
             tickets: tickets::Tickets::default(),
             retry_queues: two_phase::RetryQueues::default(),
             checked_leases: crate::auth::CheckedLeases::default(),

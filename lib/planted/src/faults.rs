@@ -293,6 +293,7 @@ faults! {
     /// A recovered meta group reuses the ids of the changes that it has lost (REC-7).
     DropAcknowledgedEarly,
     EmptyEtcdServed,
+    EmptyNativeServed,
     LatestDeadlineUsed,
     LastStepNotStopped,
     LeasesEndWhileDisabled,

@@ -1,5 +1,6 @@
 //! Tests the data features on real nodes: watches, expiry, locks, historical reads, backups and the example programs.
 
+mod await_data;
 mod backup;
 mod disk_space;
 mod expiry;

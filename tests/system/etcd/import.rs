@@ -2,7 +2,7 @@
 
 use super::backup::{LEASE, assert_continues, contents, fill, native_client};
 use super::{EtcdClient, await_etcd, bytes, etcd_cluster, pb, serving_etcd};
-use crate::support::real_etcd::RealEtcd;
+use crate::support::real_etcd::{RealEtcd, run_tool};
 use crate::support::{await_healthy, cli_path, code_and_text, healthy, poll_until, run, run_ok, stop, test_cluster};
 use mareedb_client::v1::{self, backup_record, restore_request::Target};
 use mareedb_client::{ErrorCode, prefix};
@@ -281,13 +281,25 @@ async fn assert_awaits_data(etcd: &EtcdClient) {
         etcd.watch(request).await?.responses.message().await.map(drop)
     };
     let results = [
-        super::snapshots::download(etcd).await.map(drop),
         etcd.put("a", "early").await.map(drop),
         etcd.leases().lease_grant(pb::LeaseGrantRequest { id: 0, ttl: 600 }).await.map(drop),
         etcd.leases().lease_leases(pb::LeaseLeasesRequest {}).await.map(drop),
         watch.await,
     ];
     assert!(results.iter().all(|result| result.as_ref().is_err_and(is_told_to_wait)), "RESTORE-7: {results:?}");
+}
+
+/// Checks that a snapshot fails with a status that etcdctl does not retry.
+async fn assert_snapshot_fails(node: &Node, cause: &str) {
+    let status = super::snapshots::download(&EtcdClient::new(node.etcd())).await.map(drop).unwrap_err();
+    assert!(status.code() == tonic::Code::FailedPrecondition && status.message().contains(cause), "{status}");
+    if RealEtcd::is_available() {
+        let (dir, endpoint) = (tempfile::tempdir().unwrap(), node.etcd().to_string());
+        let file = dir.path().join("snapshot");
+        let save = ["--endpoints", &endpoint, "--command-timeout=30s", "snapshot", "save", file.to_str().unwrap()];
+        let text = run_tool("etcdctl", save).unwrap_err();
+        assert!(text.lines().last().unwrap().contains(cause) && !file.exists(), "{text}");
+    }
 }
 
 /// RESTORE-7
@@ -300,10 +312,16 @@ async fn no_etcd_client_is_served_before_an_import_has_filled_the_cluster() {
     let (old, node) = (&old.cluster.nodes[0], &testbed.cluster.nodes[0]);
     let (source, target, db) = (EtcdClient::new(old.etcd()), EtcdClient::new(node.etcd()), native_client(node));
     assert_awaits_data(&target).await;
+    assert_snapshot_fails(node, "etcd.await_data").await;
     assert!(run_ok(node, &["cluster", "status"]).contains("etcd.await_data"));
     db.put("native", "is served").await.unwrap();
 
     drop(db.import_etcd(5, false).await.unwrap());
+    assert_snapshot_fails(node, "a restore is in progress").await;
+    // The source has no such setting, so the rejection comes from its replica.
+    drop(native_client(old).import_etcd(5, false).await.unwrap());
+    assert_snapshot_fails(old, "a restore is in progress").await;
+    run_ok(old, &["restore", "--abandon"]);
     run_ok(node, &["restore", "--abandon"]);
     assert_awaits_data(&target).await;
 

@@ -52,6 +52,7 @@ impl Fixture {
             requires_tls: false,
             is_etcd_enabled: false,
             awaits_etcd_data: false,
+            awaits_native_data: false,
         };
         let report_findings = report_findings(&input, &self.view);
         let diagnosis = diagnose(&input, &self.view, report_findings);

@@ -9,7 +9,7 @@ mod replace;
 use crate::auth::{Caller, ReadConsistency};
 use crate::limits::admission::Kind;
 use crate::limits::decoding::BACKUP_LIMIT;
-use crate::router::{PartitionRef, Router, restoring, unexpected_response};
+use crate::router::{PartitionRef, Router, awaiting_native_data, restoring, unexpected_response};
 use crate::service::auth::AuthService;
 use crate::service::cluster::ClusterAdmin;
 use crate::service::kv::KvService;
@@ -89,6 +89,8 @@ pub(crate) struct BackupService {
     cluster: Arc<ClusterAdmin>,
     /// Whether a restore was in progress at the last check.
     is_restoring: AtomicBool,
+    /// Whether `storage.await_data` rejected clients at the last check.
+    awaits_data: AtomicBool,
     recent_backups: RecentBackups,
     step_order: StepOrder,
     /// One permit for each list item of the steps in flight. There are enough for the longest step.
@@ -108,6 +110,7 @@ impl BackupService {
             auth,
             cluster,
             is_restoring: AtomicBool::default(),
+            awaits_data: AtomicBool::default(),
             recent_backups: RecentBackups::default(),
             step_order: StepOrder::default(),
             item_permits: Semaphore::new(BACKUP_LIMIT.max),
@@ -415,7 +418,7 @@ impl BackupService {
         Ok(v1::AbandonRestoreResponse { records, etcd_discarded })
     }
 
-    /// Keeps [`Self::is_restoring`] up to date. Never returns.
+    /// Keeps [`Self::is_restoring`] and [`Self::awaits_data`] up to date. Never returns.
     pub(crate) async fn track_restores(self: Arc<Self>) {
         loop {
             let status = self.router.replica_status(ReadConsistency::Local, Instant::now() + POLL_INTERVAL);
@@ -428,6 +431,8 @@ impl BackupService {
                     false => tracing::info!("the restore has completed or was abandoned"),
                 }
             }
+            let filled = self.router.check_native_filled(Instant::now() + POLL_INTERVAL).await;
+            self.awaits_data.store(filled.is_err_and(|error| error == awaiting_native_data()), Ordering::Relaxed);
             // Poll faster during a restore so that the status shows its completion promptly.
             sleep(POLL_INTERVAL / if is_restoring == Some(true) { 20 } else { 1 }).await;
         }
@@ -436,6 +441,11 @@ impl BackupService {
     /// Whether a restore was in progress at the last check.
     pub(crate) fn is_restoring(&self) -> bool {
         self.is_restoring.load(Ordering::Relaxed)
+    }
+
+    /// Whether `storage.await_data` rejected clients at the last check.
+    pub(crate) fn awaits_data(&self) -> bool {
+        self.awaits_data.load(Ordering::Relaxed)
     }
 
     /// Returns whether the leader confirms that a group has no unfinished restore. A replica and its periodic reports

@@ -286,6 +286,12 @@ fn shared_leases() {
 }
 
 #[test]
+fn the_query_for_a_used_group() {
+    assert_encodings(vec![(LocalQueryKind::IsUsed, "11")]);
+    assert_encodings(vec![(LocalQueryResponse::IsUsed(true), "0f 01")]);
+}
+
+#[test]
 fn etcd_requests_and_results() {
     use super::etcd::*;
     let span = Span { start: letter("a"), end: letter("b") };

@@ -109,6 +109,8 @@ pub enum LocalQueryKind {
         /// The lowest lease id to return.
         from: u64,
     },
+    /// Returns whether the group has ever had a key, a restore or a split. Since level 5.
+    IsUsed,
 }
 
 /// A position in the sequence of changes, which is ordered by revision and then by key.
@@ -370,6 +372,8 @@ pub enum LocalQueryResponse {
     Lease(Option<(LeaseStatus, u64)>),
     /// The response to [`LocalQueryKind::SharedLease`] and [`LocalQueryKind::EndingLeases`].
     SharedLeases(Vec<SharedLease>),
+    /// The response to [`LocalQueryKind::IsUsed`].
+    IsUsed(bool),
 }
 
 /// An error from a [`LocalQuery`].

@@ -267,7 +267,7 @@ fn file_type_hint(header: &[u8]) -> &'static str {
             ": the file is compressed; decompress it first"
         }
         _ if header.get(16..20) == Some(&[0xed, 0xda, 0x0c, 0xed]) => {
-            ": the file is an etcd snapshot; start etcd from it, then run maree-db-cli import --etcd URL"
+            ": the file is an etcd snapshot; load it with maree-db-cli import FILE --space etcd"
         }
         [b'{' | 0xef, ..] | [b'k', b'e', b'y', ..] => ": the file may be an export; load it with maree-db-cli import",
         _ => "",

@@ -105,6 +105,9 @@ impl Store {
                 replica.with_state(|state| (state.level >= PARTITION_LEVEL).then_some(state.partition.since)),
             )),
             _ if view.state.is_restoring => Err(ReadError::Restoring.into()),
+            LocalQueryKind::IsUsed => Ok(LocalQueryResponse::IsUsed(
+                replica.with_state(|state| state.extension.is_written || state.partition.has_abandoned_restore),
+            )),
             LocalQueryKind::Changes(_) if !has_changes => Err(ReadError::NotApplied.into()),
             LocalQueryKind::Changes(request) => {
                 let rebuild = replica.integrity.get().rebuilt.map(|rebuilt| rebuilt.suspect);

@@ -15,6 +15,7 @@ use crate::auth::audit::{Event, Subject};
 use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::bolt::{Tree, Writer};
 use crate::limits::responses::Recipient;
+use crate::router::{awaiting_data, restoring};
 use branches::Branches;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
@@ -50,10 +51,20 @@ struct Contents {
     leases: Leases,
 }
 
-/// Replaces the error for a lost revision, which would suggest that the client had asked for an old one.
+/// Replaces the errors that would mislead the client.
 fn explain(error: EtcdError) -> EtcdError {
-    let message = "the snapshot was interrupted because its revision is no longer available; save it again";
-    if error == EtcdError::Compacted { EtcdError::Other(Code::Unavailable, message.into()) } else { error }
+    match error {
+        // The client has not asked for an old revision.
+        EtcdError::Compacted => {
+            let message = "the snapshot was interrupted because its revision is no longer available; save it again";
+            EtcdError::Other(Code::Unavailable, message.into())
+        }
+        // etcdctl repeats this call without any limit while it is `Unavailable`, and these states wait for an operator.
+        EtcdError::Other(_, message) if [restoring().message, awaiting_data().message].contains(&message) => {
+            EtcdError::Other(Code::FailedPrecondition, message)
+        }
+        error => error,
+    }
 }
 
 impl EtcdService {

@@ -9,7 +9,7 @@ mod snapshot;
 
 use super::{next, stream};
 use mareedb_api::etcd::KeyValue;
-use mareedb_gatewayd::bolt::{PAGE_BYTES, Tree, Writer, node_pages};
+use mareedb_gatewayd::bolt::{Tree, Writer, node_pages};
 use prost::Message;
 use snapshot::records::{Lease, Permission, Role, User};
 use snapshot::{Error, ReadAt, Snapshot};
@@ -20,6 +20,9 @@ use std::io;
 pub type Change = (u8, Option<u8>);
 /// An offset, which wraps around, and the bits to flip there.
 pub type Damage = (u32, u8);
+
+/// Inputs are long enough for a file that etcd wrote, and a history of that length would slow the fuzzer down.
+const CHANGES_MAX: usize = 200;
 
 type Records = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -82,6 +85,18 @@ fn read(file: &[u8], needs_checksum: bool, remembered_max: u64) -> Result<(u64, 
     Ok((snapshot.revision, leases, keys))
 }
 
+/// Gives both meta pages a valid checksum, wherever the file's page size puts the second one.
+fn repair_meta_pages(file: &mut [u8]) {
+    let page_bytes =
+        file.get(24..).and_then(<[u8]>::first_chunk::<4>).map_or(0, |size| u32::from_le_bytes(*size) as usize);
+    for start in [0, page_bytes] {
+        if let Some(meta) = file.get_mut(start..start + 80) {
+            let checksum = snapshot::bolt::fnv1a(&meta[16..72]);
+            meta[72..].copy_from_slice(&checksum.to_le_bytes());
+        }
+    }
+}
+
 /// Checks one case. `shape` selects the size of the leaves, the number of passes and the compacted revision.
 /// Returns the reason, if any, for which the changed file is rejected once its checksums no longer protect it.
 pub fn check(shape: u8, history: &[Change], damage: &[Damage]) -> Option<String> {
@@ -110,10 +125,7 @@ pub fn check(shape: u8, history: &[Change], damage: &[Damage]) -> Option<String>
         file[*offset as usize % intact.len()] ^= bits;
     }
     assert_eq!(read(&file, true, remembered_max).is_ok(), file == intact);
-    for meta in file.chunks_mut(PAGE_BYTES).take(2) {
-        let checksum = snapshot::bolt::fnv1a(&meta[16..72]);
-        meta[72..80].copy_from_slice(&checksum.to_le_bytes());
-    }
+    repair_meta_pages(&mut file);
     if let Some((offset, _)) = damage.first() {
         assert!(read(&intact[..*offset as usize % intact.len()], true, remembered_max).is_err());
     }
@@ -127,9 +139,11 @@ pub fn rejection(file: &[u8], remembered_max: u64) -> Option<String> {
 
 pub fn run(mut bytes: &[u8]) {
     // The corpus also has a file that etcd wrote, with larger pages and inline buckets.
-    rejection(bytes, u64::MAX);
+    let mut file = bytes.to_vec();
+    repair_meta_pages(&mut file);
+    rejection(&file, u64::MAX);
     if let Some((shape, history, damage)) = next::<(u8, Vec<Change>, Vec<Damage>)>(&mut bytes) {
-        check(shape, &history, &damage);
+        check(shape, &history[..history.len().min(CHANGES_MAX)], &damage);
     }
 }
 

@@ -3,8 +3,8 @@
 
 use crate::local::this_server;
 use crate::output::to_text;
-use crate::system::bulk::fill_random;
-use crate::system::{Api, Plan, Servers, check_installed};
+use crate::system::bulk::{Retries, fill_random};
+use crate::system::{Api, Client, Plan, Servers, check_installed};
 use futures::future::try_join_all;
 use mareedb_api::etcd::PutRequest;
 use mareedb_api::etcd::kv_client::KvClient;
@@ -54,6 +54,17 @@ fn client(addr: SocketAddr) -> Result<KvClient<Channel>, String> {
     Security::default().channel(&addr.to_string(), |endpoint| endpoint).map(KvClient::new).map_err(to_text)
 }
 
+/// Waits until all members have applied the fill, so that its backlog is not measured.
+async fn await_applied(source: &Servers) -> Result<(), String> {
+    for addr in &source.addrs {
+        let (mut client, mut retries) = (Client::connect(Api::Etcd, *addr).await?, Retries::default());
+        while let Err(reason) = client.get("writer/0".into()).await {
+            retries.pause(reason).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Overwrites one key in etcd until the fence rejects that, and then once in Maree-DB. Returns the time between the
 /// last two acknowledgements.
 async fn write(writer: u32, source: SocketAddr, target: SocketAddr) -> Result<Duration, String> {
@@ -70,7 +81,10 @@ async fn write(writer: u32, source: SocketAddr, target: SocketAddr) -> Result<Du
             Ok(response) => revision = response.into_inner().header.unwrap_or_default().revision,
             Err(status) if status.message().contains("corrupt cluster") => break,
             // The benchmark shares the machine with etcd, whose requests may then time out.
-            Err(_) => continue,
+            Err(_) => {
+                sleep(WRITE_INTERVAL).await;
+                continue;
+            }
         }
         (number, written_at) = (number + 1, Instant::now());
         sleep(WRITE_INTERVAL).await;
@@ -116,6 +130,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let source = Servers::start(&Plan::new(Api::Etcd, ""), &dir).await?;
     let keys = args.megabytes * 1_000_000 / bytes;
     fill_random(Api::Etcd, source.addrs[0], keys, bytes, |number| format!("key/{number:012}")).await?;
+    await_applied(&source).await?;
     let target = Servers::start(&Plan::new(Api::MareeEtcd, ""), &dir).await?;
     let endpoint = target.cluster().ok_or("the target is not a Maree-DB cluster")?.nodes[0].grpc();
 

@@ -18,6 +18,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const SETTLED_AFTER: Duration = Duration::from_secs(4);
 /// Maximum attempts per transaction. A busy cluster may reject some.
 const ATTEMPTS: u32 = 10;
+/// Maximum retries of a request of the set-up. Their pauses add up to two minutes.
+const SET_UP_RETRIES: u32 = 15;
 
 /// Parameters of a bulk load.
 pub struct Plan<F> {
@@ -188,7 +190,25 @@ pub async fn await_settled(servers: &Servers, limit: Duration) -> Option<Duratio
     None
 }
 
-/// Writes `keys` keys with incompressible values over one connection. `key` returns the key for a number.
+/// The retries of one request of a benchmark's set-up.
+#[derive(Default)]
+pub(crate) struct Retries(u32);
+
+impl Retries {
+    /// Waits for longer each time, so that a slow disk can catch up. Returns `reason` if the request keeps failing.
+    pub(crate) async fn pause(&mut self, reason: String) -> Result<(), String> {
+        self.0 += 1;
+        if self.0 > SET_UP_RETRIES {
+            return Err(reason);
+        }
+        eprintln!("set-up: {reason}; retrying in {} s", self.0);
+        tokio::time::sleep(Duration::from_secs(self.0.into())).await;
+        Ok(())
+    }
+}
+
+/// Writes `keys` keys with incompressible values over one connection. `key` returns the key for a number. A transaction
+/// that times out is repeated, so its keys may have two versions.
 pub async fn fill_random(
     api: Api,
     addr: SocketAddr,
@@ -204,7 +224,11 @@ pub async fn fill_random(
         let mut values = vec![0; numbers.len() * value_bytes];
         random.read_exact(&mut values).map_err(to_text)?;
         let pairs = numbers.iter().zip(values.chunks(value_bytes));
-        client.put_all(pairs.map(|(number, value)| (key(*number), value.to_vec().into())).collect()).await?;
+        let pairs: Vec<(String, Bytes)> = pairs.map(|(number, value)| (key(*number), value.to_vec().into())).collect();
+        let mut retries = Retries::default();
+        while let Err(reason) = client.put_all(pairs.clone()).await {
+            retries.pause(reason).await?;
+        }
     }
     Ok(())
 }

@@ -15,10 +15,13 @@ from programs import Failure, Server, check, run, wait_until
 from stores import Etcd, MareeDb
 
 LIMIT_S = 900
+# The further time that each step of --scale may take.
+LIMIT_PER_SCALE_S = 60
 
 
 class Journey:
-    def __init__(self, patroni_installation: Path) -> None:
+    def __init__(self, patroni_installation: Path, scale: int) -> None:
+        self.scale = scale
         self.started = time.monotonic()
         self.announce("Start on etcd")
         self.old_etcd = Etcd("etcd", 2379)
@@ -27,10 +30,10 @@ class Journey:
         kubeadm.issue_certificates()
         self.old_etcd.start()
         self.api = ApiServer(self.old_etcd)
-        self.patroni = Patroni(patroni_installation, self.old_etcd)
+        self.patroni = Patroni(patroni_installation, self.old_etcd, scale)
         self.api.wait_until_ready()
-        self.api.create_event("on-etcd")
-        self.objects = ObjectWriter(self.api)
+        self.api.create_events("on-etcd", scale)
+        self.objects = ObjectWriter(self.api, scale)
         self.verify_clients()
 
     def announce(self, stage: str) -> None:
@@ -73,7 +76,7 @@ class Journey:
     def verify(self) -> None:
         self.announce("Verify")
         self.verify_clients()
-        self.api.create_event("on-mareedb")
+        self.api.create_events("on-mareedb", self.scale)
         check("etcd API: serving" in run(f"{MareeDb.CLI} cluster status"), "the status does not show the etcd API")
         kubeadm.check_external_etcd(self.mareedb.urls)
 
@@ -106,16 +109,19 @@ def main() -> None:
     parser.add_argument("--patroni", type=Path, required=True, help=argparse.SUPPRESS)
     # A rehearsal raises the revision by 10^9, which would hide a cut-over that loses etcd's revision.
     parser.add_argument("--rehearse", action="store_true", help="import a snapshot first, and then replace it")
+    parser.add_argument("--scale", type=int, default=1, metavar="N", help="use N times the objects and the load")
     arguments = parser.parse_args()
+    if arguments.scale < 1:
+        parser.error("--scale must be at least 1")
     # In a new PID namespace, this is the first child of the init process.
     if os.getpid() != 2:
         sys.exit("error: start this test with tests/round-trip/run")
-    logs = arguments.logs
-    signal.signal(signal.SIGALRM, lambda *_: sys.exit(f"FAILED: timed out after {LIMIT_S} s. The logs are in {logs}."))
-    signal.alarm(LIMIT_S)
+    logs, limit_s = arguments.logs, LIMIT_S + LIMIT_PER_SCALE_S * (arguments.scale - 1)
+    signal.signal(signal.SIGALRM, lambda *_: sys.exit(f"FAILED: timed out after {limit_s} s. The logs are in {logs}."))
+    signal.alarm(limit_s)
     try:
         enter_scratch_directory(logs)
-        journey = Journey(arguments.patroni)
+        journey = Journey(arguments.patroni, arguments.scale)
         journey.prepare()
         if arguments.rehearse:
             journey.rehearse()

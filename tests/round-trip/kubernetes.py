@@ -1,11 +1,13 @@
-"""A kube-apiserver, and a client that keeps writing to it and remembers what was acknowledged."""
+"""A kube-apiserver, and clients that keep writing to it and remember what was acknowledged."""
 
+import contextlib
 import http.client
 import itertools
 import json
 import ssl
 import threading
 import time
+from dataclasses import dataclass, field
 from typing import Any
 
 from programs import HOSTS, Failure, Server, check, wait_until
@@ -15,6 +17,9 @@ NAMESPACE = "/api/v1/namespaces/default"
 WRITE_INTERVAL_S = 0.2
 # The number of writes that show that the API works on a store.
 WRITES_PER_STAGE = 20
+# The objects that each client creates at the start, and the size of their data.
+INITIAL_OBJECTS = 200
+INITIAL_OBJECT_BYTES = 2000
 
 
 class ApiServer:
@@ -54,27 +59,43 @@ class ApiServer:
     def call(self, method: str, resource: str, body: object = None) -> Any:
         return json.loads(self.send(method, f"{NAMESPACE}/{resource}", body))
 
-    def create_event(self, name: str) -> None:
-        """Creates an object that kube-apiserver attaches to a lease."""
-        self.call("POST", "events", {"metadata": {"name": name}, "involvedObject": {"namespace": "default"}})
+    def create_events(self, prefix: str, count: int) -> None:
+        """Creates objects that kube-apiserver attaches to a lease."""
+        for number in range(count):
+            metadata = {"name": f"{prefix}-{number}"}
+            self.call("POST", "events", {"metadata": metadata, "involvedObject": {"namespace": "default"}})
+
+
+@dataclass
+class Client:
+    """A thread that sends one write at a time, to objects of its own."""
+
+    name: str
+    # The resource versions of its acknowledged writes, in their order.
+    versions: list[int] = field(default_factory=list)
+    lock: threading.Lock = field(default_factory=threading.Lock)
 
 
 class ObjectWriter:
-    """Creates, changes and deletes ConfigMaps, also while the API is unavailable."""
+    """Creates, changes and deletes ConfigMaps with several clients, also while the API is unavailable."""
 
-    def __init__(self, api: ApiServer) -> None:
+    def __init__(self, api: ApiServer, clients: int) -> None:
         self.api = api
         # Each object as it was last acknowledged, or None after its deletion.
         self.acknowledged: dict[str, object] = {}
         # For an object whose last write failed, the data that it has if that write took effect nevertheless.
         self.in_doubt: dict[str, object] = {}
-        self.versions: list[int] = []
-        self.lock = threading.Lock()
-        threading.Thread(target=self.keep_writing, daemon=True).start()
+        self.clients = [Client(f"load-{number}") for number in range(clients)]
+        for client in self.clients:
+            threading.Thread(target=self.keep_writing, args=[client], daemon=True).start()
 
-    def keep_writing(self) -> None:
+    def keep_writing(self, client: Client) -> None:
+        for number in range(INITIAL_OBJECTS):
+            name = f"{client.name}-initial-{number}"
+            body = {"metadata": {"name": name}, "data": {"state": "x" * INITIAL_OBJECT_BYTES}}
+            self.write(client, name, "POST", "configmaps", body)
         for number in itertools.count():
-            name = f"load-{number}"
+            name = f"{client.name}-{number}"
             path = f"configmaps/{name}"
             writes: list[tuple[str, str, dict[str, Any] | None]] = [
                 ("POST", "configmaps", {"metadata": {"name": name}, "data": {"state": "created"}}),
@@ -83,29 +104,35 @@ class ObjectWriter:
             ]
             for write in writes[: 1 + number % len(writes)]:
                 time.sleep(WRITE_INTERVAL_S)
-                with self.lock:
-                    if not self.write(name, *write):
-                        break
+                if not self.write(client, name, *write):
+                    break
 
-    def write(self, name: str, method: str, path: str, body: dict[str, Any] | None) -> bool:
-        try:
-            stored = self.api.call(method, path, body)
-        except Failure:
-            self.in_doubt[name] = body and body["data"]
-            return False
-        self.acknowledged[name] = stored if body else None
-        if body:
-            self.versions.append(int(stored["metadata"]["resourceVersion"]))
-        return True
+    def write(self, client: Client, name: str, method: str, path: str, body: dict[str, Any] | None) -> bool:
+        with client.lock:
+            try:
+                stored = self.api.call(method, path, body)
+            except Failure:
+                self.in_doubt[name] = body and body["data"]
+                return False
+            self.acknowledged[name] = stored if body else None
+            if body:
+                client.versions.append(int(stored["metadata"]["resourceVersion"]))
+            return True
 
     def wait_for_writes(self) -> None:
-        goal = len(self.versions) + WRITES_PER_STAGE
-        wait_until("kube-apiserver accepts writes", lambda: len(self.versions) >= goal, self.api.server)
+        goals = [(client, max(len(client.versions), INITIAL_OBJECTS) + WRITES_PER_STAGE) for client in self.clients]
+        wait_until(
+            "kube-apiserver accepts writes",
+            lambda: all(len(client.versions) >= goal for client, goal in goals),
+            self.api.server,
+        )
 
     def verify(self) -> None:
         """Checks that the objects are exactly as they were acknowledged, and that resource versions only grew."""
         self.wait_for_writes()
-        with self.lock:
+        with contextlib.ExitStack() as locks:
+            for client in self.clients:
+                locks.enter_context(client.lock)
             listed = self.api.call("GET", "configmaps")
             kind = {"kind": "ConfigMap", "apiVersion": "v1"}
             found = {item["metadata"]["name"]: item | kind for item in listed["items"]}
@@ -113,8 +140,9 @@ class ObjectWriter:
                 expected, actual = self.acknowledged.get(name), found.get(name)
                 has_failed_write = name in self.in_doubt and self.in_doubt[name] == (actual and actual["data"])
                 check(actual == expected or has_failed_write, f"{name} was acknowledged as {expected}, but is {actual}")
-            for earlier, later in itertools.pairwise(self.versions):
-                check(earlier < later, f"the resource version went from {earlier} to {later}")
             version = int(listed["metadata"]["resourceVersion"])
-            check(version >= self.versions[-1], f"a list at {version} follows a write at {self.versions[-1]}")
+            for client in self.clients:
+                for earlier, later in itertools.pairwise(client.versions):
+                    check(earlier < later, f"the resource version went from {earlier} to {later}")
+                check(version >= client.versions[-1], f"a list at {version} follows a write at {client.versions[-1]}")
             print(f"All {len(found)} objects are intact at resource version {version}.")

@@ -32,7 +32,7 @@ def roles() -> dict[str, tuple[str, int | None]]:
 
 
 class Patroni:
-    def __init__(self, installation: Path, store: Store) -> None:
+    def __init__(self, installation: Path, store: Store, scale: int) -> None:
         # The user postgres may have no access to the checkout.
         shutil.copytree(installation, "patroni/venv", symlinks=True)
         run(
@@ -48,7 +48,7 @@ class Patroni:
         query("primary", "create table load (at timestamptz)")
         # This one session must last for the whole test. It ends if PostgreSQL restarts or stops accepting writes.
         self.writer = Server("psql", f"{psql('primary')} --set ON_ERROR_STOP=1")
-        self.writer.type(r"insert into load values (now()) \watch 0.5")
+        self.writer.type(rf"insert into load values (now()) \watch {0.5 / scale:f}")
 
     def start(self, store: Store) -> None:
         """Starts Patroni, first on the primary."""

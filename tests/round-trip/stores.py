@@ -119,6 +119,7 @@ file = "{here}/{node}/node.pem"
         config.write_text(f"""{config.read_text()}
 [etcd]
 enabled = true
+await_data = true
 port = {self.port}
 cert_file = "{here}/pki/etcd/server.crt"
 key_file = "{here}/pki/etcd/server.key"

@@ -13,7 +13,6 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_config::{Config, MESSAGE_EXTRA_BYTES, bounds};
 use mareedb_ipc::once::{Attempt, Failure, Request, WriteState};
 use mareedb_ipc::two_phase::{self, Acquisition, Coordinator, End, Partition, Proposal, Retry, Step, Transaction};
 use mareedb_ipc::wire::stable::command::{Command, Outcome, TxnResult, encode_command};
@@ -29,6 +28,9 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(2 * HOLD_MS);
 /// The time that releases get even after the request's deadline, because other requests would wait for the holds.
 const RELEASE_GRACE: Duration = Duration::from_millis(50);
+
+/// The size of a hold's pieces if `limits.request_bytes_max` is lower. It fits the smallest rings and log segments.
+const PIECE_BYTES_MIN: usize = 128 << 10;
 
 const _: () = assert!(
     two_phase::RESULT_BYTES_MAX == mareedb_config::bounds::OUTCOME_BYTES_MAX,
@@ -233,7 +235,7 @@ impl Driver<'_> {
             }
             let (mut in_flight, mut next) = (FuturesUnordered::new(), None);
             for proposal in proposals {
-                in_flight.push(async move { (proposal.group, self.propose(proposal).await) });
+                in_flight.push(async move { (proposal.group, self.propose_in_pieces(proposal).await) });
             }
             while let Some((group, result)) = in_flight.next().await {
                 let mut result = result.map_err(|command| unanswered.insert(command).failure);
@@ -270,6 +272,18 @@ impl Driver<'_> {
         checked.try_for_each(|partition| self.router.check_disk_space(&partition.range.start, &self.transaction.txn))
     }
 
+    /// Proposes a command in pieces that are no larger than a request, for which all members have room.
+    async fn propose_in_pieces(&self, proposal: Proposal) -> Result<Outcome, Unanswered> {
+        let request_bytes = usize::try_from(self.router.config.limits.request_bytes_max).unwrap_or(usize::MAX);
+        let mut pieces = proposal.into_pieces(request_bytes.max(PIECE_BYTES_MIN)).into_iter();
+        loop {
+            let outcome = self.propose(pieces.next().expect("a piece remains")).await?;
+            if pieces.as_slice().is_empty() || !matches!(outcome, Outcome::Held(_)) {
+                return Ok(outcome);
+            }
+        }
+    }
+
     /// Proposes a command as a new request, and resends it until its outcome is known (ONCE-1).
     async fn propose(&self, mut proposal: Proposal) -> Result<Outcome, Unanswered> {
         let (router, group, connected_at) = (self.router, proposal.group, self.connected_at);
@@ -282,9 +296,6 @@ impl Driver<'_> {
                 if state.request().is_none() {
                     let request = router.start_request(group, connected_at).await?;
                     let command = proposal.encode(request.origin);
-                    if command.len() as u64 > hold_bytes_max(&router.config, self.transaction) {
-                        router.check_command(command.len(), &self.transaction.txn)?;
-                    }
                     self.trace.set_route(group, Some(request.origin.into()));
                     state.number((request, command));
                 }
@@ -328,16 +339,6 @@ impl Driver<'_> {
         }
         Ok(has_adopted)
     }
-}
-
-/// Returns the size that a hold may have however low `limits.request_bytes_max` is, because it can contain stored
-/// values: the transaction's results, or the value of an expiring key. It fits this node's log segments and local
-/// rings, and the leader checks the rings of all members.
-fn hold_bytes_max(config: &Config, transaction: &Transaction) -> u64 {
-    let stored = if transaction.ignores_quota { bounds::REQUEST_BYTES_MAX } else { bounds::OUTCOME_BYTES_MAX };
-    let ring = config.ipc.log_ring_bytes.min(config.ipc.client_ring_bytes);
-    let space = (config.storage.segment_bytes / 2).min(ring / 4).saturating_sub(MESSAGE_EXTRA_BYTES);
-    space.min(stored as u64) + MESSAGE_EXTRA_BYTES / 2
 }
 
 /// Sleeps for `delay`, but not beyond `deadline`. Unlike a timer, a zero delay does not wait for the next millisecond.
@@ -418,17 +419,6 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         }
-    }
-
-    #[test]
-    fn a_hold_may_contain_stored_values_as_far_as_a_log_segment_allows() {
-        let (mut config, request) = (Config::default(), Transaction::default());
-        let expiry = Transaction { ignores_quota: true, ..Transaction::default() };
-        config.limits.request_bytes_max = 128 << 10;
-        assert_eq!(hold_bytes_max(&config, &request), 1_632 << 10);
-        assert!(hold_bytes_max(&config, &expiry) > 1_632 << 10);
-        config.storage.segment_bytes = 2_176 << 10;
-        assert_eq!(hold_bytes_max(&config, &expiry), 1_056 << 10);
     }
 
     #[tokio::test]

@@ -1,6 +1,6 @@
 //! The states of one attempt: holding the parts, storing a large result in the home, and committing.
 
-use super::merge::{Merged, MergedBranch};
+use super::merge::{Learned, Merged, RESULT_BYTES_MAX};
 use super::plan::{self, Part, Partition, Progress};
 use super::{Acquisition, End, Proposal, Retry, Step, Transaction, pause_after};
 use crate::once::Failure;
@@ -51,7 +51,8 @@ enum State {
     Ended,
 }
 
-/// One pass, which sends a hold to each participant. A take across a boundary needs a further pass.
+/// One pass, which sends a hold to each participant. A take across a boundary needs a further pass, and so do
+/// results that do not fit into an outcome before they are merged.
 #[derive(Debug)]
 struct Pass {
     parts: Vec<Part>,
@@ -153,6 +154,7 @@ impl Attempt<'_> {
             is_expiry: self.transaction.is_expiry,
             ignores_quota: self.transaction.ignores_quota || !part.adds_data,
             times_late: self.times_late,
+            piece: None,
         };
         Proposal { group: self.partitions[at].group, command: Command::Hold(Box::new(hold)) }
     }
@@ -212,12 +214,12 @@ impl Attempt<'_> {
             return self.end(End::Retry(Retry::Late));
         }
         let selected = *self.progress.branch.get_or_insert(usize::from(!pass.merged.succeeded));
-        let MergedBranch { mut results, mut writers, mut rejections, is_incomplete } =
-            std::mem::take(&mut pass.merged.branches[selected]);
+        let mut merged = std::mem::take(&mut pass.merged.branches[selected]);
+        let mut rejections = std::mem::take(&mut merged.rejections);
         let has_candidates = pass.parts.iter().any(|part| part.is_exclusive);
         let lacks_reads = has_candidates && self.progress.defers_reads;
         if has_candidates && !lacks_reads && rejections.iter().any(|it| matches!(it.1, Outcome::Invalid { .. })) {
-            // The results may be too large only because a read has also returned the value of a take.
+            // A read may have exceeded a limit only because it has also seen the key of a take.
             self.progress.defers_reads = true;
             return self.start_pass();
         }
@@ -226,10 +228,16 @@ impl Attempt<'_> {
             rejections.sort_by_key(|(group, outcome)| (*outcome != Outcome::QuotaExceeded, *group));
             return self.end(End::Rejected(rejections));
         }
-        if is_incomplete || !self.resolve_takes(selected, &mut results) || lacks_reads {
-            return self.start_pass();
+        match merged.learn(plan::branches(&self.transaction.txn)[selected], &mut self.progress) {
+            Learned::Everything if !lacks_reads => {}
+            Learned::Everything | Learned::Something => return self.start_pass(),
+            Learned::TooLarge => {
+                let message =
+                    format!("the transaction reads more than {RESULT_BYTES_MAX} bytes: nothing of it was done");
+                return self.end(End::Rejected(vec![(self.partitions[self.home].group, Outcome::Invalid { message })]));
+            }
         }
-        let result = self.result(selected, results);
+        let (result, mut writers) = (self.result(selected, merged.results), merged.writers);
         writers.sort_unstable();
         let others = self.holders.iter().filter(|at| **at != self.home);
         let participants = [&self.home].into_iter().chain(others).map(|at| self.partitions[*at].group).collect();
@@ -247,24 +255,6 @@ impl Attempt<'_> {
         propose_commit(commit, result)
     }
 
-    /// Records what the takes across a boundary find, up to the first one that changes the parts. Returns whether none
-    /// has.
-    fn resolve_takes(&mut self, branch: usize, results: &mut [Option<OpResult>]) -> bool {
-        for (index, op) in plan::branches(&self.transaction.txn)[branch].iter().enumerate() {
-            if let (Op::Take(_), Some(OpResult::Range { items, more })) = (op, &mut results[index]) {
-                let item = items.pop();
-                let is_empty = item.is_none() && !*more;
-                if is_empty || item.is_some() {
-                    self.progress.taken.insert(index, item);
-                }
-                if !is_empty {
-                    return false;
-                }
-            }
-        }
-        true
-    }
-
     /// Returns the client's result, whose revision is still pending.
     fn result(&self, branch: usize, merged: Vec<Option<OpResult>>) -> TxnResult {
         let covered_end = &self.partitions[self.partitions.len() - 1].range.end;
@@ -278,7 +268,8 @@ impl Attempt<'_> {
                 let continues = !covered_end.is_empty() && (end.is_empty() || covered_end < end);
                 OpResult::DeleteRange { deleted, next: continues.then(|| covered_end.clone()) }
             }
-            (_, result) => result.expect("each operation is in at least one part"),
+            (_, Some(result)) => result,
+            (_, None) => self.progress.reads.get(&index).expect("each operation is in at least one part").clone(),
         });
         TxnResult { succeeded: branch == 0, revision: PENDING, results: results.collect() }
     }

@@ -1,11 +1,15 @@
 //! Combines the results of the parts into those that a single partition would have returned.
 //!
 //! Each part is merged when it arrives, so the memory of a transaction does not grow with its number of partitions.
+//! A part's ranges may be far larger than what remains of them after the merge. A pass therefore keeps the results that
+//! fit, and leaves the others to the next one.
 
-use super::plan::{Part, Progress, Role, branches};
+use super::plan::{Part, Progress, Role, branches, is_read};
 use crate::wire::stable::command::{Item, Op, OpResult, Order, Outcome, Txn};
+use crate::wire::stable::expiry::Expiry;
 use crate::wire::stable::two_phase::{Branch, Held};
-use crate::wire::{GroupId, Revision};
+use crate::wire::{GroupId, Revision, encoded_len};
+use bytes::Bytes;
 
 /// Maximum size of a transaction's results, as within a partition.
 pub const RESULT_BYTES_MAX: usize = 1600 << 10;
@@ -22,8 +26,8 @@ pub(super) struct Merged {
     /// Their earliest and their latest deadline.
     pub(super) deadlines: (Revision, Revision),
     pub(super) branches: [MergedBranch; 2],
-    /// The size of the items that earlier takes have found.
-    taken_bytes: usize,
+    /// The size of the results that earlier passes have completed.
+    known_bytes: usize,
 }
 
 /// The merged results of one branch.
@@ -35,8 +39,23 @@ pub(super) struct MergedBranch {
     pub(super) writers: Vec<GroupId>,
     /// The partitions that reject the branch.
     pub(super) rejections: Vec<(GroupId, Outcome)>,
-    /// Whether a partition has left out its results.
-    pub(super) is_incomplete: bool,
+    /// Whether a partition has left out all of its results.
+    pub(super) is_omitted: bool,
+    /// If the results were too large, the index from which they are missing.
+    pub(super) cut_at: Option<usize>,
+    /// The items whose values did not fit, each as the index of its range and its key.
+    stubs: Vec<(usize, Bytes)>,
+}
+
+/// What a pass has added to the [`Progress`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Learned {
+    /// All results are complete.
+    Everything,
+    /// The transaction needs another pass.
+    Something,
+    /// The results exceed the limit, as they would on a single partition.
+    TooLarge,
 }
 
 impl Merged {
@@ -45,7 +64,7 @@ impl Merged {
             succeeded: true,
             deadlines: (Revision(u64::MAX), Revision(0)),
             branches: branches(txn).map(|ops| MergedBranch { results: vec![None; ops.len()], ..Default::default() }),
-            taken_bytes: progress.taken.values().flatten().map(item_bytes).sum(),
+            known_bytes: known_bytes(progress),
         }
     }
 
@@ -56,21 +75,95 @@ impl Merged {
         for (index, branch) in [held.success, held.failure].into_iter().enumerate() {
             let merged = &mut self.branches[index];
             merged.rejections.extend(branch.rejection().map(|rejection| (group, rejection)));
+            let (ops, roles) = (branches(txn)[index], &part.roles[index]);
             match branch {
-                Branch::Done(results) if merged.rejections.is_empty() => {
-                    merged.add(branches(txn)[index], group, &part.roles[index], results);
-                    if self.taken_bytes + merged.results.iter().flatten().map(bytes).sum::<usize>() > RESULT_BYTES_MAX {
-                        let reason = format!("the transaction reads more than {RESULT_BYTES_MAX} bytes");
-                        merged.reject(group, format!("{reason}: nothing of it was done"));
-                    }
+                Branch::Done(results) if merged.rejections.is_empty() => merged.add(ops, group, roles, results),
+                Branch::Cut(results) if merged.rejections.is_empty() => {
+                    merged.note_cut(roles, &results);
+                    merged.add(ops, group, roles, results);
                 }
-                _ => merged.is_incomplete = true,
+                _ => merged.is_omitted = true,
             }
+            merged.drop_excess(self.known_bytes);
         }
     }
 }
 
 impl MergedBranch {
+    /// Moves the complete reads of `ops`, and what the takes across a boundary find, into `progress`. Stops at the first
+    /// take that changes the parts, because the later results depend on it.
+    pub(super) fn learn(&mut self, ops: &[Op], progress: &mut Progress) -> Learned {
+        if self.is_omitted {
+            return Learned::Something;
+        }
+        let (known, mut total) = (progress.known(), known_bytes(progress));
+        for (index, op) in ops.iter().enumerate().take(self.cut_at.unwrap_or(usize::MAX)) {
+            if self.ends_with_stub(index) {
+                break;
+            }
+            total += self.results[index].as_ref().map_or(0, bytes);
+            if total > RESULT_BYTES_MAX {
+                return Learned::TooLarge;
+            }
+            if is_read(op) {
+                progress.reads.extend(self.results[index].take().map(|result| (index, result)));
+            } else if let (Op::Take(_), Some(OpResult::Range { items, more })) = (op, &mut self.results[index]) {
+                let item = items.pop();
+                let is_empty = item.is_none() && !*more;
+                if is_empty || item.is_some() {
+                    progress.taken.insert(index, item);
+                }
+                if !is_empty {
+                    return Learned::Something;
+                }
+            }
+        }
+        if self.cut_at.is_none() {
+            return Learned::Everything;
+        }
+        // Only the small results of writes came before the first read, so its own items are too large.
+        let is_stuck = std::mem::replace(&mut progress.divides_takes, true) && progress.known() == known;
+        if is_stuck { Learned::TooLarge } else { Learned::Something }
+    }
+
+    /// Whether a range still has an item whose value did not fit. Its partition reports more, so it is the last one.
+    fn ends_with_stub(&self, index: usize) -> bool {
+        let Some(OpResult::Range { items, .. }) = &self.results[index] else { return false };
+        items.last().is_some_and(|last| self.stubs.iter().any(|(at, key)| *at == index && *key == last.key))
+    }
+
+    fn cut(&mut self, index: usize) {
+        self.cut_at = Some(self.cut_at.map_or(index, |earlier| earlier.min(index)));
+    }
+
+    /// Records which results a [`Branch::Cut`] lacks. Its last one is usable if the merge drops the item without a value.
+    fn note_cut(&mut self, roles: &[Role], results: &[OpResult]) {
+        let mut usable = results.len().saturating_sub(1);
+        if let (Some(Role::Result(index)), Some(OpResult::Range { items, .. })) = (roles.get(usable), results.last())
+            && let Some(stub) = items.last()
+        {
+            self.stubs.push((*index, stub.key.clone()));
+            usable += 1;
+        }
+        let first_missing = roles.iter().skip(usable).find_map(|role| match role {
+            Role::Result(index) | Role::DeletedDestination(index) => Some(*index),
+            Role::Hidden | Role::Collision => None,
+        });
+        self.cut(first_missing.unwrap_or(self.results.len()));
+    }
+
+    /// Drops the results that follow the first one beyond the limit. The next part may still make that one smaller.
+    fn drop_excess(&mut self, mut total: usize) {
+        let first_beyond = self.results.iter().position(|result| {
+            total += result.as_ref().map_or(0, bytes);
+            total > RESULT_BYTES_MAX
+        });
+        if let Some(index) = first_beyond.filter(|index| index + 1 < self.results.len()) {
+            self.cut(index + 1);
+        }
+        self.results.iter_mut().skip(self.cut_at.unwrap_or(usize::MAX)).for_each(|result| *result = None);
+    }
+
     fn add(&mut self, ops: &[Op], group: GroupId, roles: &[Role], results: Vec<OpResult>) {
         if results.iter().any(has_written) {
             self.writers.push(group);
@@ -84,17 +177,14 @@ impl MergedBranch {
                     });
                 }
                 (Role::Collision | Role::DeletedDestination(_), OpResult::Get { item: Some(_) }) => {
-                    return self.reject(group, "a key is written twice".into());
+                    return self
+                        .rejections
+                        .push((group, Outcome::Invalid { message: "a key is written twice".into() }));
                 }
                 (Role::DeletedDestination(index), _) => self.results[index] = Some(OpResult::Delete { deleted: false }),
                 (Role::Collision | Role::Hidden, _) => {}
             }
         }
-    }
-
-    fn reject(&mut self, group: GroupId, message: String) {
-        self.rejections.push((group, Outcome::Invalid { message }));
-        self.results.clear();
     }
 }
 
@@ -129,7 +219,7 @@ fn merge_ranges(order: Order, limit: usize, ranges: [(Vec<Item>, bool); 2]) -> O
     let mut bytes = 0;
     let is_kept = |item: &&Item| {
         let fits = bytes <= RANGE_BYTES_MAX;
-        bytes += item.bytes();
+        bytes += if order == Order::Key { stored_bytes(item) } else { item.bytes() };
         fits && last_known.as_ref().is_none_or(|last| order.compare(item, last).is_le())
     };
     let kept = items.iter().take(limit).take_while(is_kept).count();
@@ -147,6 +237,20 @@ fn has_written(result: &OpResult) -> bool {
             | OpResult::DeleteRange { deleted: 1.., .. }
             | OpResult::Take { item: Some(_), .. }
     )
+}
+
+/// Returns the size of an item as a partition stores it, which decides where a range in key order ends.
+fn stored_bytes(item: &Item) -> usize {
+    // A pending revision takes one byte more than the real one will.
+    let [created, modified] = [item.create_revision, item.mod_revision].map(|at| at.0.min(u64::MAX >> 1));
+    let as_stored = |it: &Expiry| Expiry { unix_ms: if it.lease == 0 { it.unix_ms } else { 0 }, ..it.clone() };
+    let rest = (item.expiry.as_deref().map(as_stored), &item.by);
+    let rest_bytes = if rest.0.is_some() || !item.by.is_empty() { encoded_len(&rest) } else { 0 };
+    1 + item.key.len() + encoded_len(&(created, modified, item.version, Some(&item.value))) + rest_bytes
+}
+
+fn known_bytes(progress: &Progress) -> usize {
+    progress.taken.values().flatten().map(item_bytes).chain(progress.reads.values().map(bytes)).sum()
 }
 
 fn item_bytes(item: &Item) -> usize {

@@ -15,8 +15,9 @@ pub use coordinator::Coordinator;
 pub use merge::RESULT_BYTES_MAX;
 pub use plan::{Partition, extent, home_key};
 
-use crate::wire::GroupId;
 use crate::wire::stable::command::{Command, IdempotencyKey, Outcome, SessionRef, Txn, TxnResult, encode_command};
+use crate::wire::stable::two_phase::{Hold, Piece};
+use crate::wire::{GroupId, encode, encoded_len};
 use bytes::Bytes;
 use std::time::Duration;
 
@@ -61,6 +62,30 @@ impl Proposal {
             _ => unreachable!("a coordinator proposes only holds and commits"),
         }
         encode_command(&self.command)
+    }
+
+    /// Divides a hold of more than `bytes_max` into pieces of that size. It can be larger than its request, because it
+    /// may contain stored values. Propose the pieces in order, for as long as their outcome is [`Outcome::Held`].
+    pub fn into_pieces(self, bytes_max: usize) -> Vec<Proposal> {
+        let whole = match &self.command {
+            Command::Hold(hold) if encoded_len(hold) > bytes_max => hold,
+            _ => return vec![self],
+        };
+        let encoded = Bytes::from(encode(whole));
+        let count = encoded.len().div_ceil(bytes_max);
+        let pieces = encoded.chunks(bytes_max).enumerate().map(|(number, bytes)| {
+            let hold = Hold {
+                part: Txn::default(),
+                by: String::new(),
+                idempotency: None,
+                result: None,
+                replaces: whole.replaces || number > 0,
+                piece: Some(Piece { bytes: encoded.slice_ref(bytes), is_last: number + 1 == count }),
+                ..**whole
+            };
+            Proposal { group: self.group, command: Command::Hold(Box::new(hold)) }
+        });
+        pieces.collect()
     }
 }
 

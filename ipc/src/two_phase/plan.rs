@@ -5,7 +5,7 @@
 //! once the first of them is known. So do all later takes, because what they find depends on it.
 
 use crate::wire::GroupId;
-use crate::wire::stable::command::{Item, Move, Op, Take, Txn};
+use crate::wire::stable::command::{Item, Move, Op, OpResult, Take, Txn};
 use crate::wire::stable::expiry::{KeyLifetime, OnExpiry};
 use crate::wire::stable::log::KeyRange;
 use bytes::Bytes;
@@ -27,9 +27,21 @@ pub(super) struct Progress {
     pub(super) branch: Option<usize>,
     /// What each take across a boundary finds, by its index in that branch.
     pub(super) taken: BTreeMap<usize, Option<Item>>,
-    /// Whether the reads that follow an unresolved take are left out. They would still return the value that it takes,
-    /// which counts towards the limit on results. Their keys are already held by the first pass.
+    /// The result of each read that is complete, by its index in that branch. Further parts leave these reads out.
+    pub(super) reads: BTreeMap<usize, OpResult>,
+    /// Whether the reads that follow an unresolved take are left out. They would still see the key that it takes, which
+    /// counts towards the limits on counting and sorting. Their keys are already held by the first pass.
     pub(super) defers_reads: bool,
+    /// Whether every take is treated as if it crossed a boundary. Then only reads have large results, and each pass
+    /// completes at least one of them.
+    pub(super) divides_takes: bool,
+}
+
+impl Progress {
+    /// Returns the number of operations whose results are known.
+    pub(super) fn known(&self) -> usize {
+        self.taken.len() + self.reads.len()
+    }
 }
 
 /// What the result of an operation in a part means.
@@ -55,6 +67,10 @@ pub(super) struct Part {
     pub(super) is_exclusive: bool,
     /// Whether the quota applies. As on a single partition, it never stops a key from moving within the partition.
     pub(super) adds_data: bool,
+}
+
+pub(super) fn is_read(op: &Op) -> bool {
+    matches!(op, Op::Get { .. } | Op::Range { .. } | Op::Sorted { .. } | Op::Count { .. })
 }
 
 pub(super) fn branches(txn: &Txn) -> [&[Op]; 2] {
@@ -131,7 +147,7 @@ pub(super) fn divide(txn: &Txn, partitions: &[Partition], progress: &Progress) -
             continue;
         }
         division.branch = branch;
-        let (mut is_next_take, mut divides_takes) = (true, false);
+        let (mut is_next_take, mut divides_takes) = (true, progress.divides_takes);
         for (index, op) in ops.iter().enumerate() {
             let role = Role::Result(index);
             divides_takes |= matches!(op, Op::Take(take) if !division.is_in_one_partition(take));
@@ -140,11 +156,12 @@ pub(super) fn divide(txn: &Txn, partitions: &[Partition], progress: &Progress) -
                     Some(Some(item)) => division.add_move(take, item, &ops[..index]),
                     Some(None) => division.add_lease_check(take),
                     None => {
-                        division.add_lease_check(take);
                         division.add_candidates(take, role, std::mem::take(&mut is_next_take));
+                        division.add_lease_check(take);
                     }
                 },
-                Op::Get { .. } | Op::Range { .. } | Op::Sorted { .. } if progress.defers_reads && !is_next_take => {}
+                _ if progress.reads.contains_key(&index) || (is_read(op) && progress.defers_reads && !is_next_take) => {
+                }
                 Op::Delete { key } if is_later_destination(key, ops, index, progress) => {
                     division.add(Op::Get { key: key.clone() }, Role::DeletedDestination(index))
                 }

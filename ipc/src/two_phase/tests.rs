@@ -50,6 +50,15 @@ fn held(deadline: u64, results: Vec<OpResult>) -> Outcome {
     Outcome::Held(Box::new(Held { deadline: Revision(deadline), succeeded: true, success, failure }))
 }
 
+fn held_as(success: Branch) -> Outcome {
+    Outcome::Held(Box::new(Held {
+        deadline: Revision(80),
+        succeeded: true,
+        success,
+        failure: Branch::Done(Vec::new()),
+    }))
+}
+
 fn holds(step: Step) -> BTreeMap<u32, Hold> {
     let Step::Propose { proposals, .. } = step else { panic!("{step:?}") };
     let hold = |proposal: Proposal| match proposal.command {
@@ -262,18 +271,59 @@ fn a_take_may_write_a_key_whose_deletion_found_nothing() {
 }
 
 #[test]
-fn a_read_after_a_take_is_deferred_if_the_results_are_too_large() {
-    let get = Op::Get { key: "l1".into() };
-    let txn = transaction(vec![take("l", "m", "x"), get.clone()]);
-    let job = Item { value: vec![0; RESULT_BYTES_MAX / 2].into(), ..item("l1", Revision(2)) };
+fn a_read_after_a_take_is_deferred_if_it_exceeds_a_limit() {
+    let count = Op::Count { start: "l".into(), end: "m".into() };
+    let txn = transaction(vec![take("l", "m", "x"), count.clone()]);
     let (mut coordinator, _) = start(&txn, Acquisition::Parallel);
-    let (found, absent) = (range(std::slice::from_ref(&job), false), OpResult::Get { item: None });
-    let twice = held(80, vec![found.clone(), OpResult::Get { item: Some(job) }]);
-    assert!(!holds(respond(&mut coordinator, [(1, twice)]))[&1].part.success.contains(&get));
-    assert!(holds(respond(&mut coordinator, [(1, held(85, vec![found]))]))[&1].part.success.contains(&get));
-    let source = held(90, vec![OpResult::Delete { deleted: true }, absent.clone()]);
+    let too_many = held_as(Branch::Invalid("too many keys".into()));
+    assert!(!holds(respond(&mut coordinator, [(1, too_many)]))[&1].part.success.contains(&count));
+    let found = range(&[item("l1", Revision(2))], true);
+    assert!(holds(respond(&mut coordinator, [(1, held(85, vec![found]))]))[&1].part.success.contains(&count));
+    let source = held(90, vec![OpResult::Delete { deleted: true }, OpResult::Count { count: 5 }]);
     commit(respond(&mut coordinator, [(1, source), (3, held(90, vec![OpResult::Put]))]));
-    assert_eq!(committed(&mut coordinator).results[1], absent);
+    assert_eq!(committed(&mut coordinator).results[1], OpResult::Count { count: 5 });
+}
+
+#[test]
+fn results_that_are_too_large_only_before_the_merge_take_further_passes() {
+    let first = || Op::Range { start: "a".into(), end: "n".into(), limit: 1 };
+    let txn = transaction(vec![first(), first(), put("b"), first()]);
+    let small = || range(&[item("a", Revision(1))], true);
+    let large = || range(&[Item { value: vec![0; 1 << 20].into(), ..item("m", Revision(1)) }], false);
+    let cut = || held_as(Branch::Cut(vec![large(), range(&[item("m", Revision(1))], true)]));
+    let (mut coordinator, _) = start(&txn, Acquisition::Parallel);
+    let all = held(80, vec![small(), small(), OpResult::Put, small()]);
+    let second = holds(respond(&mut coordinator, [(2, cut()), (1, all)]));
+    assert_eq!((second[&1].part.success.len(), second[&2].part.success.len()), (2, 1));
+    let rest = [(2, held(90, vec![large()])), (1, held(90, vec![OpResult::Put, small()]))];
+    assert_eq!(commit(respond(&mut coordinator, rest)).writers, [GroupId(1)]);
+    assert_eq!(committed(&mut coordinator).results, [small(), small(), OpResult::Put, small()]);
+}
+
+#[test]
+fn an_item_that_fits_no_outcome_rejects_the_transaction_if_the_merge_keeps_it() {
+    let txn = transaction(vec![Op::Range { start: "a".into(), end: "n".into(), limit: 1 }]);
+    let cut = || (2, held_as(Branch::Cut(vec![range(&[item("m", Revision(1))], true)])));
+    let outcomes = || [(1, held(80, vec![range(&[], false)])), cut()];
+    let (mut coordinator, _) = start(&txn, Acquisition::Parallel);
+    holds(respond(&mut coordinator, outcomes()));
+    assert!(matches!(end(respond(&mut coordinator, outcomes())).1, End::Rejected(_)));
+}
+
+#[test]
+fn the_pieces_of_a_hold_add_up_to_it() {
+    let txn = with_key(transaction(vec![Op::Put { key: "a".into(), value: vec![7; 250].into() }, put("x")]));
+    let Step::Propose { proposals, .. } = start(&txn, Acquisition::Parallel).1 else { panic!("no holds") };
+    let pieces = |at: usize| -> Vec<Hold> {
+        let steps = proposals[at].clone().into_pieces(100).into_iter();
+        steps.flat_map(|it| holds(Step::Propose { delay: Duration::ZERO, proposals: vec![it] }).into_values()).collect()
+    };
+    assert!(matches!(&pieces(1)[..], [Hold { piece: None, .. }]));
+    let (replaces, pieces): (Vec<_>, Vec<_>) = pieces(0).into_iter().map(|it| (it.replaces, it.piece.unwrap())).unzip();
+    assert_eq!(replaces, [false, true, true]);
+    assert_eq!(Vec::from_iter(pieces.iter().map(|it| it.is_last)), [false, false, true]);
+    let whole = Vec::from_iter(pieces.into_iter().flat_map(|it| it.bytes));
+    assert_eq!(Command::Hold(crate::wire::decode(&whole).unwrap()), proposals[0].command);
 }
 
 #[test]

@@ -412,6 +412,7 @@ fn two_phase_steps() -> Vec<Step> {
             is_expiry: false,
             ignores_quota: false,
             times_late: 0,
+            piece: None,
         }))
     };
     let commit = Commit {

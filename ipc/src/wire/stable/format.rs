@@ -390,7 +390,7 @@ fn imports_of_level_5() {
 #[test]
 fn transactions_across_partitions() {
     use super::command::{as_commit, encode_command};
-    use super::two_phase::{Branch, Commit, Held, Hold, Round, TxnId};
+    use super::two_phase::{Branch, Commit, Held, Hold, Piece, Round, TxnId};
     let (origin, id) = (SessionRef { session: RandomId(3), sequence: 5, low_water: 4 }, TxnId(RandomId(9)));
     let result = Some(TxnResult { succeeded: true, revision: Revision(6), results: vec![OpResult::Put] });
     let hold = Hold {
@@ -406,6 +406,7 @@ fn transactions_across_partitions() {
         is_expiry: false,
         ignores_quota: true,
         times_late: 2,
+        piece: Some(Piece { bytes: letter("p"), is_last: true }),
     };
     let (participants, writers) = (vec![GroupId(2), GroupId(1)], vec![GroupId(1)]);
     let commit = Commit { origin, id, succeeded: true, participants, writers, deadline: Revision(8), result };
@@ -413,7 +414,10 @@ fn transactions_across_partitions() {
     let round = Round { commits: vec![commit.clone()], delivered: vec![(GroupId(2), Revision(3))] };
     assert_eq!(as_commit(&encode_command(&Command::Commit(Box::new(commit.clone())))), Some(commit.clone()));
     assert_encodings(vec![
-        (Command::Hold(Box::new(hold)), "0e 030504 09 00 0102016b 00 0175 01016907 0101060100 01 00 01 00 01 02"),
+        (
+            Command::Hold(Box::new(hold)),
+            "0e 030504 09 00 0102016b 00 0175 01016907 0101060100 01 00 01 00 01 02 01017001",
+        ),
         (Command::Release { id }, "0f 09"),
         (Command::Commit(Box::new(commit)), "10 030504 09 01 020201 0101 08 0101060100"),
         (Command::Round(Box::new(round)), "11 01 030504 09 01 020201 0101 08 0101060100 01 0203"),
@@ -425,6 +429,7 @@ fn transactions_across_partitions() {
     assert_encodings(vec![
         (Outcome::Blocked { key: letter("k") }, "12 016b"),
         (held(Branch::Done(vec![OpResult::Put]), Branch::Omitted), "13 08 01 000100 01"),
+        (held(Branch::Cut(vec![OpResult::Put]), Branch::Omitted), "13 08 01 060100 01"),
         (held(Branch::Impossible, Branch::QuotaExceeded), "13 08 01 02 03"),
         (held(Branch::LeaseUnknown(4), Branch::Invalid("m".into())), "13 08 01 0404 05016d"),
         (Outcome::Committed { revision: Revision(7) }, "14 07"),

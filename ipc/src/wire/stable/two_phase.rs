@@ -64,6 +64,17 @@ pub struct Hold {
     pub ignores_quota: bool,
     /// The number of earlier attempts that have missed their deadlines. See [`hold_ms`].
     pub times_late: u8,
+    /// A piece of a hold that is too large for one command. The part is then empty.
+    pub piece: Option<Piece>,
+}
+
+/// Some of the bytes of an encoded [`Hold`]. The partition collects them, and applies that hold with the last piece.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Piece {
+    /// The bytes that follow those of the previous piece.
+    pub bytes: Bytes,
+    /// Whether the hold is complete.
+    pub is_last: bool,
 }
 
 /// The outcome of a successful [`Hold`].
@@ -80,7 +91,7 @@ pub struct Held {
 }
 
 /// The result that a branch of a part will have if the transaction commits with it. Only a branch that is
-/// [`Branch::Done`] or [`Branch::Omitted`] may be committed.
+/// [`Branch::Done`] may be committed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Branch {
     /// One result for each operation. The versions that the branch writes have the revision [`PENDING`].
@@ -95,13 +106,16 @@ pub enum Branch {
     LeaseUnknown(u64),
     /// See [`Outcome::Invalid`].
     Invalid(String),
+    /// The results up to the first one that does not fit into an outcome. That one ends with the first item that does
+    /// not fit, which has no value. A further hold with fewer reads returns the other results.
+    Cut(Vec<OpResult>),
 }
 
 impl Branch {
     /// Returns the outcome of a transaction that takes this branch, if the branch rejects it.
     pub fn rejection(&self) -> Option<Outcome> {
         match self {
-            Branch::Done(_) | Branch::Omitted | Branch::Impossible => None,
+            Branch::Done(_) | Branch::Cut(_) | Branch::Omitted | Branch::Impossible => None,
             Branch::QuotaExceeded => Some(Outcome::QuotaExceeded),
             Branch::LeaseUnknown(lease) => Some(Outcome::LeaseUnknown { lease: *lease }),
             Branch::Invalid(message) => Some(Outcome::Invalid { message: message.clone() }),

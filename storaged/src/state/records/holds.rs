@@ -30,6 +30,8 @@ pub(crate) struct HoldRecord {
     pub(crate) idempotency: Option<IdempotencyKey>,
     /// The result to store with the idempotency key, unless the decision has one.
     pub(crate) result: Option<TxnResult>,
+    /// The pieces that have arrived of the transaction's next hold.
+    pub(crate) pieces: Bytes,
 }
 
 /// The changes that a branch makes. They are computed when the part is held, so applying them cannot fail.

@@ -6,6 +6,7 @@
 
 mod generator;
 mod labels;
+mod large;
 mod side;
 
 use super::{await_partitions, client_at};

@@ -31,7 +31,7 @@ const CLAIMED_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of holds in a partition. Each write is checked against all of them.
 const HOLDS_MAX: usize = if cfg!(test) { 8 } else { 1_024 };
 /// The total size of a partition's holds from which it accepts no further one.
-const HELD_BYTES_MAX: usize = 32 << 20;
+pub(super) const HELD_BYTES_MAX: usize = 32 << 20;
 
 /// The number of a lease's keys, and of their targets, that are compared with the holds one by one.
 const LEASE_KEYS_MAX: usize = if cfg!(test) { 2 } else { 4_096 };

@@ -10,9 +10,9 @@ use crate::state::records::VersionRef;
 use crate::state::records::footprint::{Footprint, record_name, span_of};
 use crate::state::records::holds::{Effects, HeldWrite, HoldRecord};
 use bytes::Bytes;
-use mareedb_ipc::wire::stable::command::{Op, OpResult, Outcome, TxnResult};
-use mareedb_ipc::wire::stable::two_phase::{Branch, Held, Hold, PENDING, hold_ms};
-use mareedb_ipc::wire::{Revision, encode};
+use mareedb_ipc::wire::stable::command::{Op, OpResult, Outcome};
+use mareedb_ipc::wire::stable::two_phase::{Branch, Held, Hold, PENDING, Piece, hold_ms};
+use mareedb_ipc::wire::{Revision, decode, encode};
 use mareedb_planted::planted;
 
 /// Applies a `Hold` unless it is a duplicate, and returns its encoded outcome.
@@ -21,34 +21,67 @@ pub(in crate::state::apply) fn run(
     hold: &Hold,
     context: &ApplyContext,
 ) -> Result<Bytes, StoreError> {
-    dedup::once_per_session(batch, hold.origin, context, |batch| {
-        let rejected = |outcome: Outcome| Ok(Bytes::from(encode(&outcome)));
-        if !batch.state.uses_tickets() {
-            return rejected(Outcome::Unsupported);
+    dedup::once_per_session(batch, hold.origin, context, |batch| execute(batch, hold, context))
+}
+
+fn encoded(outcome: &Outcome) -> Bytes {
+    encode(outcome).into()
+}
+
+fn execute(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Result<Bytes, StoreError> {
+    if !batch.state.uses_tickets() {
+        return Ok(encoded(&Outcome::Unsupported));
+    }
+    if hold.replaces && !batch.state.holds.by_id.contains_key(&hold.id) {
+        return Ok(encoded(&Outcome::Aborted));
+    }
+    if let Some(piece) = &hold.piece {
+        return add_piece(batch, hold, piece, context);
+    }
+    if let Some(result) = hold.result.as_ref().filter(|_| hold.replaces) {
+        return Ok(encoded(&amend(batch, hold, |record| record.result = Some(result.clone()))?));
+    }
+    batch.user.clone_from(&hold.by);
+    let outcome = dedup::once_per_key(batch, hold.idempotency.clone(), context, |batch| acquire(batch, hold, context));
+    batch.user.clear();
+    outcome
+}
+
+/// Stores a piece with its transaction's hold, and executes the whole with the last one. If there is no hold yet, an
+/// empty one keeps the pieces, so that they are limited and expire like any other.
+fn add_piece(batch: &mut Batch, hold: &Hold, piece: &Piece, context: &ApplyContext) -> Result<Bytes, StoreError> {
+    if !hold.replaces {
+        let outcome = acquire(batch, hold, context)?;
+        if !matches!(outcome, Outcome::Held(_)) {
+            return Ok(encoded(&outcome));
         }
-        if hold.replaces && !batch.state.holds.by_id.contains_key(&hold.id) {
-            return rejected(Outcome::Aborted);
-        }
-        if let Some(result) = hold.result.as_ref().filter(|_| hold.replaces) {
-            return Ok(encode(&add_result(batch, hold, result)?).into());
-        }
-        batch.user.clone_from(&hold.by);
-        let outcome =
-            dedup::once_per_key(batch, hold.idempotency.clone(), context, |batch| acquire(batch, hold, context));
-        batch.user.clear();
-        outcome
-    })
+    }
+    let pieces = [&batch.state.holds.by_id[&hold.id].record.pieces[..], &piece.bytes[..]].concat();
+    if !piece.is_last && pieces.len() < conflicts::HELD_BYTES_MAX {
+        return Ok(encoded(&amend(batch, hold, |record| record.pieces = pieces.into())?));
+    }
+    let whole = decode::<Hold>(&pieces).ok().filter(|whole| whole.id == hold.id && whole.piece.is_none());
+    if whole.as_ref().is_some_and(|whole| !whole.replaces) {
+        super::release(batch, hold.id)?;
+    } else {
+        amend(batch, hold, |record| record.pieces = Bytes::new())?;
+    }
+    match whole {
+        Some(whole) => execute(batch, &whole, context),
+        None => Ok(encoded(&Outcome::Invalid { message: "the pieces do not form a hold".into() })),
+    }
 }
 
 fn new_deadline(batch: &Batch, hold: &Hold) -> Revision {
     Revision(batch.state.clock.0.saturating_add(Revision::from_unix_ms(hold_ms(hold.times_late)).0))
 }
 
-/// Adds the transaction's result to an existing hold.
-fn add_result(batch: &mut Batch, hold: &Hold, result: &TxnResult) -> Result<Outcome, StoreError> {
-    let id = hold.id;
-    let (old, deadline) = (HoldRecord::clone(&batch.state.holds.by_id[&id].record), new_deadline(batch, hold));
-    super::store(batch, id, HoldRecord { deadline, result: Some(result.clone()), ..old })?;
+/// Changes an existing hold and renews its deadline. Its part stays as it is.
+fn amend(batch: &mut Batch, hold: &Hold, change: impl FnOnce(&mut HoldRecord)) -> Result<Outcome, StoreError> {
+    let deadline = new_deadline(batch, hold);
+    let mut record = HoldRecord { deadline, ..HoldRecord::clone(&batch.state.holds.by_id[&hold.id].record) };
+    change(&mut record);
+    super::store(batch, hold.id, record)?;
     let (success, failure) = (Branch::Done(Vec::new()), Branch::Done(Vec::new()));
     Ok(Outcome::Held(Box::new(Held { deadline, succeeded: true, success, failure })))
 }
@@ -80,7 +113,7 @@ fn rejection(batch: &Batch, hold: &Hold, footprint: &Footprint, context: &ApplyC
         .or_else(|| {
             is_group_wide.then(|| "an operation without keys is part of a transaction across partitions".into())
         })
-        .or_else(|| validation::invalid_reason(&hold.part));
+        .or_else(|| validation::invalid_part(&hold.part));
     if let Some(message) = invalid {
         return Some(Outcome::Invalid { message });
     }
@@ -101,7 +134,9 @@ fn acquire(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Result<Out
         false => (Branch::Impossible, Effects::default()),
     };
     let (mut failure, failure_effects) = rehearse(batch, hold, &hold.part.failure, context)?;
-    if let (Branch::Done(success), Branch::Done(results)) = (&success, &failure)
+    if let (Branch::Done(success) | Branch::Cut(success), Branch::Done(results) | Branch::Cut(results)) =
+        (&success, &failure)
+        && !success.is_empty()
         && !txn::fit_one_outcome(success.iter().chain(results))
     {
         failure = Branch::Omitted;
@@ -117,6 +152,7 @@ fn acquire(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Result<Out
         is_expiry: hold.is_expiry,
         idempotency: hold.idempotency.clone(),
         result: hold.result.clone(),
+        pieces: Bytes::new(),
     };
     super::store(batch, hold.id, record)?;
     Ok(Outcome::Held(Box::new(Held { deadline, succeeded, success, failure })))
@@ -134,8 +170,9 @@ fn rehearse(
     }
     batch.set_savepoint();
     let (clock, data_bytes) = (std::mem::replace(&mut batch.state.clock, PENDING), batch.state.data_bytes);
-    let rehearsed = match txn::run_all(batch, ops, context) {
-        Ok(results) => {
+    let rehearsed = match txn::run_while_results_fit(batch, ops, context) {
+        Ok((results, false)) => (Branch::Cut(results), Effects::default()),
+        Ok((results, true)) => {
             let (writes, cleared) = (pending_writes(batch)?, cleared_spans(ops, &results));
             let growth = batch.state.data_bytes.saturating_sub(data_bytes);
             (Branch::Done(results), Effects { writes, cleared, growth })

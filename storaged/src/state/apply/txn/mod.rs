@@ -30,6 +30,8 @@ const WRITE_RESULT_BYTES: usize = 2;
 const _: () = assert!(OPERATIONS_MAX * WRITE_RESULT_BYTES <= RESULT_BYTES_MAX);
 /// Maximum overhead of an item beyond its key and value: two revisions, a version and two lengths.
 const ITEM_EXTRA_BYTES: usize = 48;
+/// Maximum overhead of a range beyond its items.
+const RANGE_EXTRA_BYTES: usize = 8;
 
 /// The reason why an operation was aborted.
 pub(super) enum Abort {
@@ -133,7 +135,22 @@ pub(super) fn transact(
     }
 }
 
-pub(super) fn run_all(batch: &mut Batch, ops: &[Op], context: &ApplyContext) -> Result<Vec<OpResult>, Abort> {
+fn run_all(batch: &mut Batch, ops: &[Op], context: &ApplyContext) -> Result<Vec<OpResult>, Abort> {
+    match run_while_results_fit(batch, ops, context)? {
+        (results, true) => Ok(results),
+        (_, false) => Err(Abort::invalid(format!(
+            "the transaction reads more than {RESULT_BYTES_MAX} bytes: nothing of it was done"
+        ))),
+    }
+}
+
+/// Executes operations until their results exceed the limit. Returns those results, and whether all of them fit. If
+/// not, the last one is cut, and the caller must roll the changes back.
+pub(super) fn run_while_results_fit(
+    batch: &mut Batch,
+    ops: &[Op],
+    context: &ApplyContext,
+) -> Result<(Vec<OpResult>, bool), Abort> {
     let may_collide = ops.iter().any(Op::writes_unnamed_keys);
     let mut results = Vec::with_capacity(ops.len());
     let mut bytes = 0;
@@ -142,15 +159,38 @@ pub(super) fn run_all(batch: &mut Batch, ops: &[Op], context: &ApplyContext) -> 
             return Err(Abort::invalid(validation::WRITTEN_TWICE));
         }
         let result = run_op(batch, op, &ops[at + 1..], context)?;
+        let room = RESULT_BYTES_MAX - bytes;
         bytes += result_bytes(&result);
         if bytes > RESULT_BYTES_MAX {
-            return Err(Abort::invalid(format!(
-                "the transaction reads more than {RESULT_BYTES_MAX} bytes: nothing of it was done"
-            )));
+            results.push(cut(result, room));
+            return Ok((results, false));
         }
         results.push(result);
     }
-    Ok(results)
+    Ok((results, true))
+}
+
+/// Ends a result with its first item that exceeds `room`. That keeps only what determines its place in a range.
+fn cut(mut result: OpResult, room: usize) -> OpResult {
+    let last = match &mut result {
+        OpResult::Get { item } | OpResult::Take { item, .. } => item.as_mut(),
+        OpResult::Range { items, more } => {
+            let mut bytes = RANGE_EXTRA_BYTES;
+            let fitting = items.iter().take_while(|item| {
+                bytes += item.bytes() + ITEM_EXTRA_BYTES;
+                bytes <= room
+            });
+            let count = fitting.count();
+            items.truncate(count + 1);
+            *more = true;
+            items.last_mut()
+        }
+        _ => None,
+    };
+    if let Some(item) = last {
+        (item.value, item.expiry) = (bytes::Bytes::new(), None);
+    }
+    result
 }
 
 /// Returns whether the operations keep the data within the quota, or at least do not grow it. The quota counts the size
@@ -274,7 +314,7 @@ fn result_bytes(result: &OpResult) -> usize {
     match result {
         OpResult::Put | OpResult::Delete { .. } => WRITE_RESULT_BYTES,
         OpResult::Get { item: found } => 2 + found.as_ref().map_or(0, item),
-        OpResult::Range { items, .. } => 8 + items.iter().map(item).sum::<usize>(),
+        OpResult::Range { items, .. } => RANGE_EXTRA_BYTES + items.iter().map(item).sum::<usize>(),
         OpResult::Count { .. } => 16,
         OpResult::DeleteRange { next, .. } => key(next),
         OpResult::Take { item: taken, moved_to } => key(moved_to) + taken.as_ref().map_or(0, item),

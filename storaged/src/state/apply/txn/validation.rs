@@ -100,9 +100,18 @@ fn invalid_op(op: &Op) -> Option<String> {
 
 /// Returns the reason why a transaction is invalid, if any.
 pub(crate) fn invalid_reason(txn: &Txn) -> Option<String> {
+    invalid_within(OPERATIONS_MAX, txn)
+}
+
+/// Like [`invalid_reason`], for a partition's part of a transaction. There a take becomes up to three operations.
+pub(crate) fn invalid_part(part: &Txn) -> Option<String> {
+    invalid_within(3 * OPERATIONS_MAX, part)
+}
+
+fn invalid_within(operations_max: usize, txn: &Txn) -> Option<String> {
     let counts = [txn.compare.len(), txn.success.len(), txn.failure.len()];
-    if let Some(count) = counts.iter().find(|count| **count > OPERATIONS_MAX) {
-        return Some(format!("{count} operations, at most {OPERATIONS_MAX}"));
+    if let Some(count) = counts.iter().find(|count| **count > operations_max) {
+        return Some(format!("{count} operations, at most {operations_max}"));
     }
     let mut sizes = Vec::new();
     for compare in &txn.compare {

@@ -14,7 +14,7 @@ use mareedb_ipc::wire::stable::command::{
     TxnResult,
 };
 use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
-use mareedb_ipc::wire::stable::two_phase::{Branch, Decision, Held, Hold, PENDING, TxnId};
+use mareedb_ipc::wire::stable::two_phase::{Branch, Decision, Held, Hold, PENDING, Piece, TxnId};
 use mareedb_ipc::wire::{GroupId, RandomId, Revision};
 
 /// Returns a node whose keys are split at "m".
@@ -56,6 +56,7 @@ fn part(number: u128, part: impl Into<Txn>) -> Hold {
         is_expiry: false,
         ignores_quota: false,
         times_late: 0,
+        piece: None,
     }
 }
 

@@ -87,6 +87,42 @@ fn a_branch_that_does_not_fit_into_the_outcome_is_omitted() {
 }
 
 #[test]
+fn results_beyond_the_limit_end_with_an_item_without_its_value() {
+    let mut node = split_node();
+    for key in ["x", "y"] {
+        node.write(CHILD, Op::Put { key: key.into(), value: vec![7; 900 << 10].into() });
+    }
+    let both = Op::Range { start: "x".into(), end: "z".into(), limit: 5 };
+    let held = node.hold(CHILD, part(1, Txn { failure: vec![both, get("x")], ..Txn::default() }));
+    let Branch::Cut(results) = held.failure else { panic!("the results should be cut") };
+    let [OpResult::Range { items, more: true }] = &results[..] else { panic!("the range should be the only result") };
+    assert_eq!(Vec::from_iter(items.iter().map(|item| item.value.len())), [900 << 10, 0]);
+}
+
+#[test]
+fn a_hold_in_pieces_takes_effect_with_the_last_one() {
+    let mut node = split_node();
+    let send = |node: &mut Node, whole: Hold| {
+        let mut first = Bytes::from(mareedb_ipc::wire::encode(&whole));
+        let last = first.split_off(5);
+        let piece = |bytes, is_last: bool| Hold {
+            id: whole.id,
+            replaces: whole.replaces || is_last,
+            piece: Some(Piece { bytes, is_last }),
+            ..part(0, Txn::default())
+        };
+        node.hold(CHILD, piece(first, false));
+        node.try_hold(CHILD, piece(last, true))
+    };
+    assert!(matches!(send(&mut node, part(1, put("x", "first"))), Outcome::Held(_)));
+    assert!(matches!(send(&mut node, Hold { replaces: true, ..part(1, put("y", "second")) }), Outcome::Held(_)));
+    assert!(is_blocked(&send(&mut node, part(2, put("x", "other")))));
+    assert_eq!(node.try_hold(CHILD, Hold { replaces: true, ..part(2, put("z", "other")) }), Outcome::Aborted);
+    node.commit(CHILD, 1);
+    assert_eq!((node.get("x"), node.get("y")), (None, Some("second".into())));
+}
+
+#[test]
 fn a_further_hold_replaces_the_part_and_keeps_its_keys() {
     let mut node = split_node();
     let further = || Hold { replaces: true, ..part(1, put("y", "second")) };

@@ -204,6 +204,7 @@ fn keys_of(op: &Op) -> [Option<(Keys<'_>, bool)>; 2] {
         | Op::AdoptLease { .. }
         | Op::ExpireLeases { .. }
         | Op::SharedLease(_)
+        | Op::CopyRetention { .. }
         | Op::Replace(_)
         | Op::AbandonRestore => return [None, None],
         // `Requirement::etcd_uses` lists these keys.

@@ -57,6 +57,7 @@ impl Services {
         tokio::spawn(lease::run_expiry(self.leases.clone()));
         tokio::spawn(watch::run_periodic_work(self.watches.clone()));
         tokio::spawn(self.watches.clone().wake_on_policy_change());
+        tokio::spawn(self.kv.clone().complete_retention());
         tokio::spawn(self.backups.clone().track_restores());
         tokio::spawn(self.cluster.clone().admit_expected());
         tokio::spawn(self.etcd.clone().track_leader());

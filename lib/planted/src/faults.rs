@@ -295,6 +295,7 @@ faults! {
     EmptyEtcdServed,
     EmptyNativeServed,
     LatestDeadlineUsed,
+    OldRetentionCopied,
     LastStepNotStopped,
     LeasesEndWhileDisabled,
     LogUnlisted,

@@ -10,6 +10,7 @@ pub mod order;
 mod outage;
 mod recovery;
 mod restore;
+mod retention;
 mod shards;
 mod spread;
 mod tamperlock;

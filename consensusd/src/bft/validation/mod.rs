@@ -85,7 +85,11 @@ fn is_supported(op: &Op) -> bool {
         | Op::Restore(_)
         | Op::AbandonRestore => true,
         // BFT mode has neither partitions nor the etcd API, and release 0.2.0 cannot decode these operations.
-        Op::AdoptLease { .. } | Op::ExpireLeases { .. } | Op::Etcd(_) | Op::SharedLease(_) => false,
+        Op::AdoptLease { .. }
+        | Op::ExpireLeases { .. }
+        | Op::Etcd(_)
+        | Op::SharedLease(_)
+        | Op::CopyRetention { .. } => false,
         // One Byzantine node could delete all data with it.
         Op::Replace(_) => false,
     }

@@ -1,13 +1,13 @@
-//! Key history: resolves times to revisions, lists the versions of a key, and manages retention.
+//! Key history: resolves times to revisions, and lists the versions of a key.
 
 use super::KvService;
 use super::convert::to_change;
-use crate::auth::{Caller, Keys, ReadConsistency, Requirement};
+use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::limits::admission::Kind;
 use crate::router::{Authorized, Freshness, PartitionRef, ReadKey, unexpected_response};
 use mareedb_api::{ApiError, time, v1};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Op, Txn};
+use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Txn};
 use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::world::wall_ms;
@@ -133,71 +133,5 @@ impl KvService {
             }
             _ => Err(unexpected_response()),
         }
-    }
-
-    /// Sets the retention of a prefix if requested, and returns how far back history can be read.
-    ///
-    /// # Errors
-    /// See docs/errors.md.
-    pub async fn retention(
-        &self,
-        caller: &Caller,
-        request: v1::RetentionRequest,
-    ) -> Result<v1::RetentionResponse, ApiError> {
-        let deadline = self.router.deadline(request.timeout_ms)?;
-        let grant = self
-            .router
-            .allow_keys(caller, "retention", Requirement::AnyKey, ReadConsistency::Linearizable, deadline)
-            .await?;
-        if let Some(v1::RetainedPrefix { prefix, history_ms, .. }) = request.set {
-            // A removal goes to all partitions, because a child inherits its parent's prefixes, even those outside its
-            // range.
-            let keys = [match history_ms {
-                0 => Default::default(),
-                _ => (prefix.clone(), mareedb_api::keys::after_prefix(&prefix)),
-            }];
-            let op = &Op::Retain { prefix, history_ms };
-            // The first partition has all prefixes, and so checks the limits.
-            self.write_one(caller, "retention", op.clone(), "", deadline).await?;
-            let retain = |part: PartitionRef| async move {
-                if part.is_first() {
-                    self.router.status_of(&part, ReadConsistency::Linearizable, deadline).await.map(drop)
-                } else {
-                    self.router.write_in(&part, "retention", op.clone(), deadline).await.map(drop)
-                }
-            };
-            self.router.for_each_partition(&keys, deadline, retain).await.map_err(|error| {
-                let reason = format!("the retention is not yet set in all partitions: {}", error.message);
-                ApiError::new(mareedb_api::ErrorCode::OutcomeUnknown, reason).with_remedy("Retry the request.")
-            })?;
-        }
-        let mut status = self.router.replica_status(ReadConsistency::Linearizable, deadline).await?;
-        if self.router.is_partitioned() {
-            // Report only the history that all partitions can serve.
-            let query = |part: PartitionRef| async move {
-                Ok((self.router.status_of(&part, ReadConsistency::Linearizable, deadline).await?, part.range))
-            };
-            for (other, range) in self.router.for_each_partition(&[Default::default()], deadline, query).await? {
-                status.oldest = status.oldest.max(other.oldest);
-                for (prefix, history_ms, oldest) in &mut status.retained {
-                    if range.contains(prefix) || range.start.starts_with(prefix) {
-                        let retained = other.retained.iter().find(|it| it.0 == *prefix);
-                        *history_ms = (*history_ms).min(retained.map_or(0, |it| it.1));
-                        *oldest = (*oldest).max(retained.map_or(other.oldest, |it| it.2));
-                    }
-                }
-            }
-        }
-        let prefixes = status.retained.into_iter().filter(|(prefix, ..)| grant.can_read(Keys::Prefix(prefix)));
-        Ok(v1::RetentionResponse {
-            oldest_revision: status.oldest.0,
-            prefixes: prefixes
-                .map(|(prefix, history_ms, oldest)| v1::RetainedPrefix {
-                    prefix,
-                    history_ms,
-                    oldest_revision: oldest.0,
-                })
-                .collect(),
-        })
     }
 }

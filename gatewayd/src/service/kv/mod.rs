@@ -6,6 +6,7 @@ pub(crate) mod convert;
 mod history;
 mod in_turn;
 mod range;
+mod retention;
 mod signature;
 mod ttl;
 mod txn;

@@ -373,6 +373,10 @@ fn imports_of_level_5() {
     use super::etcd::{EtcdRequest, EtcdResult};
     use super::restore::{Record, Replacement, Update};
     assert_encodings(vec![(Op::Replace(Box::new(Replacement { backup: 3, deletes_data: true })), "14 03 01")]);
+    assert_encodings(vec![(
+        Op::CopyRetention { prefixes: vec![(letter("p"), 5)], as_of: Revision(3) },
+        "15 01 0170 05 03",
+    )]);
     let lease = Record::Lease { id: 4, ttl_ms: 5, remaining_ms: 2, by: String::new() };
     let updates = vec![Update::Put(lease), Update::DeleteKey(letter("k")), Update::DeleteLease(4)];
     let (revision, last_keys) = (Revision(6), Some(vec![letter("k")]));

@@ -219,6 +219,14 @@ pub enum Op {
     SharedLease(Box<LeaseStep>),
     /// Starts a restore that replaces the group's contents. Its results are those of `Restore`. Since level 5.
     Replace(Box<Replacement>),
+    /// Replaces a partition's retained prefixes with those of the first partition, unless it has newer ones. One entry
+    /// adds at most one prefix, and returns [`OpResult::Expire`] if more remain. Since level 5.
+    CopyRetention {
+        /// The prefixes that overlap the partition, each with its retention period.
+        prefixes: Vec<(Bytes, u64)>,
+        /// The first partition's revision when they were read.
+        as_of: Revision,
+    },
 }
 
 /// The parameters of [`Op::Take`].
@@ -271,6 +279,7 @@ impl Op {
             | Op::Revoke { .. }
             | Op::ExpireDue
             | Op::Retain { .. }
+            | Op::CopyRetention { .. }
             | Op::Restore(_)
             | Op::AbandonRestore
             | Op::Replace(_)

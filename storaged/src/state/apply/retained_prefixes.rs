@@ -12,8 +12,9 @@ use crate::state::records::change_list::RetainedChange;
 use crate::state::records::{Retained, StateRecord, VersionRef};
 use bytes::Bytes;
 use mareedb_config::bounds::TTL_MS_MAX;
-use mareedb_ipc::wire::encode;
-use mareedb_ipc::wire::stable::command::OpResult;
+use mareedb_ipc::wire::stable::command::{OpResult, Outcome};
+use mareedb_ipc::wire::{Revision, encode};
+use mareedb_planted::planted;
 
 /// Maximum number of retained prefixes per group.
 const PREFIXES_MAX: usize = 16;
@@ -38,6 +39,47 @@ pub(super) fn invalid_reason(others: &[&[u8]], prefix: &[u8], history_ms: u64) -
         "the history of '{}' is kept longer already, and one such prefix cannot begin with another",
         other.escape_ascii()
     ))
+}
+
+/// Executes `Retain`. A child that is split off later inherits its revision, and so ignores older copies (PART-11).
+pub(super) fn retain(state: &mut StateRecord, prefix: &Bytes, history_ms: u64) -> Result<OpResult, Abort> {
+    let result = set(state, prefix, history_ms)?;
+    if state.uses_tickets() {
+        state.partition.retained_as_of = state.clock;
+    }
+    Ok(result)
+}
+
+/// Executes `CopyRetention`.
+pub(super) fn copy(state: &mut StateRecord, prefixes: &[(Bytes, u64)], as_of: Revision) -> Result<OpResult, Abort> {
+    if !state.uses_tickets() {
+        return Err(Abort::Rejected(Outcome::Unsupported));
+    }
+    // PART-11: a delayed copy would discard history that a later request has asked for.
+    let is_outdated = as_of < state.partition.retained_as_of;
+    planted!(OldRetentionCopied => let is_outdated = false);
+    if is_outdated {
+        return Ok(OpResult::Done);
+    }
+    let mut names: Vec<&[u8]> = Vec::new();
+    for (prefix, history_ms) in prefixes {
+        if let Some(reason) = invalid_reason(&names, prefix, *history_ms) {
+            return Err(Abort::invalid(reason));
+        }
+        names.push(prefix);
+    }
+    state.partition.retained_as_of = as_of;
+    state.extension.retained.retain(|it| names.contains(&&it.prefix[..]));
+    let mut has_added = false;
+    for (prefix, history_ms) in prefixes {
+        // A second new prefix would move the clock beyond the entry's revision, which a ticket may not allow.
+        let is_new = state.extension.retained.iter().all(|it| it.prefix != prefix);
+        if is_new && std::mem::replace(&mut has_added, true) {
+            return Ok(OpResult::Expire { more: true });
+        }
+        set(state, prefix, *history_ms)?;
+    }
+    Ok(OpResult::Done)
 }
 
 /// Sets the retention period of a prefix from now on. A `history_ms` of 0 resets it to that of other keys.

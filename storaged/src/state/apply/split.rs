@@ -136,6 +136,7 @@ pub(crate) fn save_child_record(state: &mut StateRecord) {
             has_on_expiry: state.partition.has_on_expiry,
             since: state.partition.since,
             lease_marks,
+            retained_as_of: state.partition.retained_as_of,
             ..Partitioning::default()
         },
         ..state.clone()

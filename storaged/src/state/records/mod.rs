@@ -201,6 +201,10 @@ pub(super) struct Partitioning {
     /// Empty below format level 5. It is encoded after the other fields, unless it is empty.
     #[serde(skip)]
     pub(super) lease_marks: LeaseMarks,
+    /// The revision of the first partition that the retained prefixes reflect. It is 0 below format level 5, and is
+    /// encoded after the lease marks, unless it is 0.
+    #[serde(skip)]
+    pub(super) retained_as_of: Revision,
 }
 
 /// The state record fields of the etcd API's group, whose revisions count changes instead of following the time.
@@ -424,7 +428,9 @@ impl StateRecord {
         if self.level >= PARTITION_LEVEL {
             out[0] = VERSION_PARTITIONED;
             encode_into(&self.partition, &mut out);
-            if self.partition.lease_marks != LeaseMarks::default() {
+            if self.partition.retained_as_of != Revision(0) {
+                encode_into(&(&self.partition.lease_marks, self.partition.retained_as_of), &mut out);
+            } else if self.partition.lease_marks != LeaseMarks::default() {
                 encode_into(&self.partition.lease_marks, &mut out);
             }
         }
@@ -473,7 +479,11 @@ impl StateRecord {
                 let partition = match head[0] {
                     VERSION_PARTITIONED => match decode_first::<Partitioning>(rest) {
                         Ok((partition, marks @ [_, ..])) if level >= TICKET_LEVEL => {
-                            Partitioning { lease_marks: read(marks)?, ..partition }
+                            let (lease_marks, retained_as_of) = match decode_first::<LeaseMarks>(marks) {
+                                Ok((marks, [])) => (marks, Revision(0)),
+                                _ => read(marks)?,
+                            };
+                            Partitioning { lease_marks, retained_as_of, ..partition }
                         }
                         _ => read(rest)?,
                     },

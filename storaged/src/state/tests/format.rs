@@ -179,6 +179,7 @@ fn state_record_encoding_is_stable() {
         since: Revision(7),
         has_abandoned_restore: true,
         lease_marks: LeaseMarks::default(),
+        retained_as_of: Revision(0),
     };
     const LEVEL_AT: usize = 31;
     (bytes[0], bytes[LEVEL_AT]) = (9, 4);
@@ -193,6 +194,9 @@ fn state_record_encoding_is_stable() {
     marked.partition.lease_marks =
         LeaseMarks { recoveries: vec![Revision(2), Revision(3)], resumed_at: Some(Revision(4)), unindexed_max: 1 };
     assert_eq!(marked.encode()[5..], [&unmarked[5..], &hex("02 02 03  01 04  01")[..]].concat());
+    assert_eq!(StateRecord::decode(&marked.encode()).unwrap(), marked);
+    (marked.partition.lease_marks, marked.partition.retained_as_of) = (LeaseMarks::default(), Revision(6));
+    assert_eq!(marked.encode()[5..], [&unmarked[5..], &hex("00 00 00  06")[..]].concat());
     assert_eq!(StateRecord::decode(&marked.encode()).unwrap(), marked);
 
     let compacted = Some(Revision(1));

@@ -28,6 +28,7 @@ mod hostile;
 mod limits;
 mod model;
 mod quarantine;
+mod retention;
 mod slots;
 mod snapshot_install;
 mod split;

@@ -285,7 +285,8 @@ fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> R
             let result = expiry::expire_due(batch, None, false)?;
             expiry_elsewhere::take_result(batch).unwrap_or(result)
         }
-        Op::Retain { prefix, history_ms } => retained_prefixes::set(&mut batch.state, prefix, *history_ms)?,
+        Op::Retain { prefix, history_ms } => retained_prefixes::retain(&mut batch.state, prefix, *history_ms)?,
+        Op::CopyRetention { prefixes, as_of } => retained_prefixes::copy(&mut batch.state, prefixes, *as_of)?,
         Op::Restore(step) => restore::step(batch, step, context)?,
         Op::AbandonRestore => restore::abandon(batch),
         Op::Replace(replacement) => super::replace::step(batch, replacement)?,

@@ -268,7 +268,11 @@ impl Model {
                 OpResult::Done
             }
             Op::Restore(_) | Op::AbandonRestore | Op::Replace(_) => unreachable!("restores are not modelled"),
-            Op::AdoptLease { .. } | Op::ExpireLeases { .. } | Op::Etcd(_) | Op::SharedLease(_) => {
+            Op::AdoptLease { .. }
+            | Op::ExpireLeases { .. }
+            | Op::Etcd(_)
+            | Op::SharedLease(_)
+            | Op::CopyRetention { .. } => {
                 unreachable!("splits are not modelled")
             }
         })

@@ -1,0 +1,162 @@
+//! Sets and lists the retention of prefixes.
+//!
+//! The first partition has all prefixes, so a change takes effect there. The request then copies them to the other
+//! partitions, and the first partition's leader completes whatever a request has left undone (PART-11).
+
+use super::KvService;
+use crate::auth::ReadConsistency::{Linearizable, Local};
+use crate::auth::{Caller, Keys, Requirement};
+use crate::router::{PartitionRef, Router};
+use bytes::Bytes;
+use mareedb_api::keys::after_prefix;
+use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_ipc::wire::FIRST_DATA_GROUP;
+use mareedb_ipc::wire::stable::command::{Op, OpResult};
+use mareedb_ipc::wire::stable::local_query::ReplicaStatus;
+use mareedb_ipc::wire::stable::log::KeyRange;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The pause after each comparison of all partitions with the first one.
+const PASS_PAUSE: Duration = Duration::from_secs(2);
+/// The pause before each partition, which keeps many idle partitions cheap.
+const PARTITION_PAUSE: Duration = Duration::from_millis(50);
+/// The time for comparing and updating one partition.
+const PARTITION_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl KvService {
+    /// Sets the retention of a prefix if requested, and returns how far back history can be read.
+    ///
+    /// # Errors
+    /// See docs/errors.md.
+    pub async fn retention(
+        &self,
+        caller: &Caller,
+        request: v1::RetentionRequest,
+    ) -> Result<v1::RetentionResponse, ApiError> {
+        let router = &*self.router;
+        let deadline = router.deadline(request.timeout_ms)?;
+        let grant = router.allow_keys(caller, "retention", Requirement::AnyKey, Linearizable, deadline).await?;
+        let status = match request.set {
+            None => common_status(router, deadline).await?,
+            Some(v1::RetainedPrefix { prefix, history_ms, .. }) => {
+                self.write_one(caller, "retention", Op::Retain { prefix: prefix.clone(), history_ms }, "", deadline)
+                    .await?;
+                Box::pin(propagate(router, prefix, history_ms, deadline))
+                    .await
+                    .map_err(|it| unconfirmed(router, it))?;
+                common_status(router, deadline).await.map_err(|it| unconfirmed(router, it))?
+            }
+        };
+        let prefixes = status.retained.into_iter().filter(|(prefix, ..)| grant.can_read(Keys::Prefix(prefix)));
+        Ok(v1::RetentionResponse {
+            oldest_revision: status.oldest.0,
+            prefixes: prefixes
+                .map(|(prefix, history_ms, oldest)| v1::RetainedPrefix {
+                    prefix,
+                    history_ms,
+                    oldest_revision: oldest.0,
+                })
+                .collect(),
+        })
+    }
+
+    /// Copies the first partition's prefixes to each partition that has different ones. Never returns.
+    pub(crate) async fn complete_retention(self: Arc<Self>) {
+        let router = &*self.router;
+        loop {
+            sleep(PASS_PAUSE).await;
+            if !router.uses_tickets() || !router.leads(FIRST_DATA_GROUP) {
+                continue;
+            }
+            for part in router.partitions(b"", b"").into_iter().filter(|part| !part.is_first()) {
+                sleep(PARTITION_PAUSE).await;
+                if router.leader_of(part.group).is_ok()
+                    && let Err(error) = Box::pin(complete(router, &part)).await
+                {
+                    tracing::debug!(group = %part.group, reason = error.message, "failed to copy the retained prefixes");
+                }
+            }
+        }
+    }
+}
+
+/// Returns the error for a change that the first partition has applied.
+fn unconfirmed(router: &Router, error: ApiError) -> ApiError {
+    let reason = format!("the retention was changed, but not all partitions have confirmed it: {}", error.message);
+    ApiError::new(ErrorCode::OutcomeUnknown, reason).with_remedy(match router.uses_tickets() {
+        true => "Each partition applies the change once it is available. Run maree-db-cli retention to check.",
+        false => "Retry the request.",
+    })
+}
+
+fn overlaps(range: &KeyRange, prefix: &[u8]) -> bool {
+    range.contains(prefix) || range.start.starts_with(prefix)
+}
+
+/// Returns a replica's prefixes that overlap `range`, in key order and with their retention periods.
+fn prefixes_in(status: &ReplicaStatus, range: &KeyRange) -> Vec<(Bytes, u64)> {
+    let overlapping = status.retained.iter().filter(|(prefix, ..)| overlaps(range, prefix));
+    let mut prefixes = Vec::from_iter(overlapping.map(|(prefix, history_ms, _)| (prefix.clone(), *history_ms)));
+    prefixes.sort_unstable();
+    prefixes
+}
+
+/// Gives a partition the prefixes of the `first` one.
+async fn copy(router: &Router, first: &ReplicaStatus, part: &PartitionRef, deadline: Instant) -> Result<(), ApiError> {
+    let op = Op::CopyRetention { prefixes: prefixes_in(first, &part.range), as_of: first.revision };
+    while router.write_in(part, "retention", op.clone(), deadline).await? == Some(OpResult::Expire { more: true }) {}
+    Ok(())
+}
+
+/// Brings a change that the first partition has applied to the other partitions of its prefix.
+async fn propagate(router: &Router, prefix: Bytes, history_ms: u64, deadline: Instant) -> Result<(), ApiError> {
+    let (first, can_copy) = (&router.replica_status(Linearizable, deadline).await?, router.uses_tickets());
+    // A child inherits its parent's prefixes, even those outside its range. A copy replaces them, but `Retain` does not.
+    let keys = if history_ms == 0 && !can_copy { Default::default() } else { (prefix.clone(), after_prefix(&prefix)) };
+    let retain = &Op::Retain { prefix, history_ms };
+    let update = |part: PartitionRef| async move {
+        if part.is_first() {
+            // Detect an earlier split, whose child does not have the change.
+            router.status_of(&part, Linearizable, deadline).await.map(drop)
+        } else if can_copy {
+            copy(router, first, &part, deadline).await
+        } else {
+            router.write_in(&part, "retention", retain.clone(), deadline).await.map(drop)
+        }
+    };
+    router.for_each_partition(&[keys], deadline, update).await.map(drop)
+}
+
+/// Updates a partition if its prefixes differ from those of the first one. The comparison wakes neither of them.
+async fn complete(router: &Router, part: &PartitionRef) -> Result<(), ApiError> {
+    let deadline = Instant::now() + PARTITION_TIMEOUT;
+    let (first, own) = (router.replica_status(Local, deadline).await?, router.status_of(part, Local, deadline).await?);
+    if first.is_restoring || own.is_restoring || prefixes_in(&first, &part.range) == prefixes_in(&own, &part.range) {
+        return Ok(());
+    }
+    copy(router, &router.replica_status(Linearizable, deadline).await?, part, deadline).await
+}
+
+/// Returns the status of the first partition, with only the history that all partitions can serve.
+async fn common_status(router: &Router, deadline: Instant) -> Result<ReplicaStatus, ApiError> {
+    let mut status = router.replica_status(Linearizable, deadline).await?;
+    if router.is_partitioned() {
+        // Report only the history that all partitions can serve.
+        let query = |part: PartitionRef| async move {
+            Ok((router.status_of(&part, Linearizable, deadline).await?, part.range))
+        };
+        for (other, range) in router.for_each_partition(&[Default::default()], deadline, query).await? {
+            status.oldest = status.oldest.max(other.oldest);
+            for (prefix, history_ms, oldest) in &mut status.retained {
+                if overlaps(&range, prefix) {
+                    let retained = other.retained.iter().find(|it| it.0 == *prefix);
+                    *history_ms = (*history_ms).min(retained.map_or(0, |it| it.1));
+                    *oldest = (*oldest).max(retained.map_or(other.oldest, |it| it.2));
+                }
+            }
+        }
+    }
+    Ok(status)
+}

@@ -100,6 +100,9 @@ pub struct Claim {
     /// The number of partitions that it wrote to, if there are several. `leaf` is in the first.
     #[serde(skip_serializing_if = "Option::is_none")]
     partitions: Option<usize>,
+    /// Its leaves in the other partitions.
+    #[serde(skip)]
+    other_leaves: Vec<u64>,
     /// Whether the write's leaf is proved to be in the report's checkpoint.
     pub is_in_checkpoint: bool,
 }
@@ -191,17 +194,24 @@ impl Claim {
             leaf: receipt.leaf,
             writes: writes.map(|parts| parts.concat()),
             partitions: Some(parts().count()).filter(|count| *count > 1),
+            other_leaves: parts().skip(1).map(|part| part.leaf).collect(),
             is_in_checkpoint: true,
         })
     }
 
     fn lines(&self) -> Vec<String> {
-        let mut first = format!("Revision {} is entry {}", self.revision, self.leaf);
+        let (mut first, own) = match self.other_leaves.split_last() {
+            None => (format!("Revision {} is entry {}", self.revision, self.leaf), "of the receipt's own checkpoint"),
+            Some((last, others)) => {
+                let leaves = Vec::from_iter([&self.leaf].into_iter().chain(others).map(u64::to_string));
+                let (revision, count, leaves) = (&self.revision, leaves.len() + 1, leaves.join(", "));
+                let text =
+                    format!("Revision {revision} is entries {leaves} and {last} in the chains of {count} partitions");
+                (text, "according to the receipt's own checkpoints")
+            }
+        };
         if !self.is_in_checkpoint {
-            first.push_str(" of the receipt's own checkpoint, and was NOT CHECKED against the current history");
-        }
-        if let Some(count) = self.partitions {
-            first.push_str(&format!(". It wrote to {count} partitions"));
+            first.push_str(&format!(" {own}, and was NOT CHECKED against the current history"));
         }
         let Some(writes) = &self.writes else {
             return vec![first + ". The receipt does not include the written data."];

@@ -95,9 +95,15 @@ async fn a_receipt_proves_all_parts_of_a_transaction() {
         let verify = ["tamperlock", "verify", "--receipt", receipt, "--since", &history, "--offline"];
         for arguments in [&verify[..4], &verify[..6], &verify] {
             let text = run_ok(node, arguments);
-            assert!(text.contains("2 partitions:\n  put a = 1\n  put c = 1\n  put n = 1\n  put o = 1\n"), "{text}");
+            assert!(
+                text.contains("chains of 2 partitions:\n  put a = 1\n  put c = 1\n  put n = 1\n  put o = 1\n"),
+                "{text}"
+            );
         }
     }
+    let revision = file["revision"].to_string();
+    let (_, text) = cli(node, &["tamperlock", "receipt", &partial, "--revision", revision.trim_matches('"')]);
+    assert!(text.contains("in several partitions") && text.contains("--key"), "{text}");
     let (_, text) = cli(node, &["tamperlock", "receipt", &partial, "--key", "n", "--key", "o"]);
     assert!(text.contains("specify every key"), "{text}");
     file.as_object_mut().unwrap().retain(|name, _| name != "parts" && name != "version");

@@ -132,8 +132,9 @@ async fn partition_of_write(
             continue;
         };
         if found.get_or_insert((group, root)).1 != root {
-            let reason = format!("revision {revision} is ambiguous: it matches writes to several partitions");
-            let remedy = "Specify the write's keys. A transaction across partitions has a proof in each of them.";
+            let reason = format!("revision {revision} has writes in several partitions, each with a proof of its own");
+            let remedy =
+                "Select a proof by a key that was written. For maree-db-cli, list all written keys with --key.";
             return Err(ApiError::bad_request(reason).with_remedy(remedy));
         }
     }

@@ -90,8 +90,8 @@ impl Merged {
 }
 
 impl MergedBranch {
-    /// Moves the complete reads of `ops`, and what the takes across a boundary find, into `progress`. Stops at the first
-    /// take that changes the parts, because the later results depend on it.
+    /// Moves the complete reads of `ops`, and what the takes across a boundary find, into `progress`. Stops at the
+    /// first take that changes the parts, because the later results depend on it.
     pub(super) fn learn(&mut self, ops: &[Op], progress: &mut Progress) -> Learned {
         if self.is_omitted {
             return Learned::Something;
@@ -136,7 +136,7 @@ impl MergedBranch {
         self.cut_at = Some(self.cut_at.map_or(index, |earlier| earlier.min(index)));
     }
 
-    /// Records which results a [`Branch::Cut`] lacks. Its last one is usable if the merge drops the item without a value.
+    /// Records which results a [`Branch::Cut`] lacks. Its last one is usable if the merge drops the stub.
     fn note_cut(&mut self, roles: &[Role], results: &[OpResult]) {
         let mut usable = results.len().saturating_sub(1);
         if let (Some(Role::Result(index)), Some(OpResult::Range { items, .. })) = (roles.get(usable), results.last())

@@ -75,7 +75,7 @@ impl KvService {
                 if router.leader_of(part.group).is_ok()
                     && let Err(error) = Box::pin(complete(router, &part)).await
                 {
-                    tracing::debug!(group = %part.group, reason = error.message, "failed to copy the retained prefixes");
+                    tracing::debug!(group = %part.group, reason = error.message, "failed to copy the retention");
                 }
             }
         }
@@ -113,7 +113,7 @@ async fn copy(router: &Router, first: &ReplicaStatus, part: &PartitionRef, deadl
 /// Brings a change that the first partition has applied to the other partitions of its prefix.
 async fn propagate(router: &Router, prefix: Bytes, history_ms: u64, deadline: Instant) -> Result<(), ApiError> {
     let (first, can_copy) = (&router.replica_status(Linearizable, deadline).await?, router.uses_tickets());
-    // A child inherits its parent's prefixes, even those outside its range. A copy replaces them, but `Retain` does not.
+    // A child inherits its parent's prefixes, even those outside its range. Only a copy replaces all of them.
     let keys = if history_ms == 0 && !can_copy { Default::default() } else { (prefix.clone(), after_prefix(&prefix)) };
     let retain = &Op::Retain { prefix, history_ms };
     let update = |part: PartitionRef| async move {

@@ -62,7 +62,8 @@ pub struct Survivor {
     pub is_intact: bool,
     /// The nodes of the voters in its log: one set, or two during joint consensus.
     pub voters: Vec<Vec<NodeId>>,
-    /// The last revision that it has applied, if it is a partition that takes tickets.
+    /// The last revision that it has applied, if it is a partition that takes tickets. For the meta group, this is the
+    /// highest ticket or partition clock that the sender has seen.
     pub clock: Option<Revision>,
     /// The first of the parts that a recovery may lose. For a partition, these are its decisions above `clock`. For the
     /// meta group, they are the holds in the sender's replicas.

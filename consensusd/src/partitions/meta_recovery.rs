@@ -1,14 +1,29 @@
 //! Repairs the metadata after a recovery of the meta group, whose survivor may have missed the last changes (ADR 56).
 
+use super::recovery::Online;
 use crate::members::{Metadata, NodeState, Observations, PartitionRecord, Role, plan};
 use crate::messages::partition_report::UnrecordedSplit;
 use crate::messages::raft::next_era;
 use mareedb_ipc::wire::partition::PartitionState;
-use mareedb_ipc::wire::{GroupId, NodeId};
+use mareedb_ipc::wire::stable::two_phase::hold_ms;
+use mareedb_ipc::wire::{GroupId, NodeId, Revision};
 use mareedb_planted::planted;
 
 /// The number of group and replica ids that the lost changes may have used.
 const SKIPPED_IDS: u32 = 1_024;
+
+/// REC-8: returns a revision that neither the clocks of the online partitions nor the deadlines of their holds exceed,
+/// or 0 if no tickets are in use.
+///
+/// The survivor's own ceiling may be far lower. A round could then commit below the clock of a participant, which would
+/// count the decision as applied.
+pub fn revisions_end(online: &Online<'_>) -> Revision {
+    let reports = online.values().flat_map(|survivors| survivors.iter());
+    let highest = reports.filter_map(|survivor| survivor.clock).max();
+    planted!(LostRevisionsReused => let highest = None);
+    let longest_hold = Revision::from_unix_ms(hold_ms(u8::MAX));
+    highest.map_or(Revision(0), |highest| Revision(highest.0.saturating_add(longest_hold.0)))
+}
 
 /// Removes the members that the meta group has continued without. Returns the new metadata and their names, or `None`
 /// if there are none.

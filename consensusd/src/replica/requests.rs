@@ -395,7 +395,7 @@ mod tests {
         let state = testing::state(FIRST_DATA_GROUP);
         let metadata = crate::members::testing::metadata_of(3);
         let members = membership(&metadata, vec![[state.replica].into()], [(state.replica, testing::ME)].into_iter());
-        let takeover = Takeover { term: next_era(END.term), members };
+        let takeover = Takeover { term: next_era(END.term), members, revision: Default::default() };
         let survivor = Follower::start_with(state, |start| start.takeover = Some(takeover.clone())).await;
         let (replica, from) = (&survivor.replica, InitialCluster::replica(FIRST_DATA_GROUP, LEADER));
         replica.raft().wait_for(|status| status.members.all().count() == 1).await;

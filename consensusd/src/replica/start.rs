@@ -73,6 +73,8 @@ pub struct Takeover {
     pub term: u64,
     /// The new membership, in which only the survivor votes.
     pub members: Membership,
+    /// The revision above which the meta group continues (REC-8), or 0 for any other group.
+    pub revision: Revision,
 }
 
 impl Takeover {
@@ -146,15 +148,16 @@ async fn initialize_log(start: &Start, membership: &Membership) -> LogPosition {
     let first = LogEntry { position: FIRST, body: EntryBody::Membership(encode(membership).into()) };
     let recoveries = start.etcd.as_ref().map_or(0, |etcd| etcd.earlier_recoveries);
     let position = |index| LogPosition { index, ..FIRST };
-    let skips = (1..=recoveries).map(|index| LogEntry { position: position(index), body: skip_lost_revisions() });
+    let skips =
+        (1..=recoveries).map(|index| LogEntry { position: position(index), body: skip_lost_revisions(Revision(0)) });
     let append = ToStorage::Append { group: start.group, entries: std::iter::once(first).chain(skips).collect() };
     start.link.send_durably(&append).await;
     position(recoveries)
 }
 
-/// Returns the entry that makes a group skip the revisions that lost nodes may have issued.
-fn skip_lost_revisions() -> EntryBody {
-    let stamp = Stamp { revision: Revision(0), elapsed_ms: 0 };
+/// Returns the entry that makes a group skip the revisions that lost nodes may have issued, and all up to `revision`.
+fn skip_lost_revisions(revision: Revision) -> EntryBody {
+    let stamp = Stamp { revision, elapsed_ms: 0 };
     EntryBody::Normal(stamp.prepend_to(&encode_command(&Command::Advance { to: Revision(0) })))
 }
 
@@ -179,7 +182,7 @@ async fn force_single_voter(
     if start.level >= PARTITION_LEVEL {
         // LEASE-5: revisions that are ahead of the wall clock increase by one, so the lost nodes may already have
         // issued the next ones.
-        bodies.push(skip_lost_revisions());
+        bodies.push(skip_lost_revisions(takeover.map_or(Revision(0), |takeover| takeover.revision)));
     }
     let position = LogPosition { term, index: last.index + bodies.len() as u64 };
     let entries = (last.index + 1..)

@@ -162,6 +162,8 @@ async fn a_cluster_that_loses_three_of_five_nodes_is_recovered_group_by_group() 
     run_ok(best, &["partition", "recover", "meta", "--lost", "node1,node4,node5"]);
     await_output(&nodes[2], &["cluster", "status"], "2/2 online").await;
     await_output(best, &["auth", "log"], "recover the meta group without node1, node4, node5").await;
+    let recovered = client_at(&nodes[1]).put("z", "recovered").await.unwrap();
+    assert!(recovered - revision > mareedb_ipc::wire::Revision::from_unix_ms(8_000).0, "REC-8");
 
     // A time is resolved without the first partition. No history precedes the restore.
     let (_, text) = cli(&nodes[2], &["get", "z", "--at", &before_restore]);

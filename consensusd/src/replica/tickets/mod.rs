@@ -61,7 +61,7 @@ struct Shared {
     /// The partitions that are waiting for a ticket with their applied clocks, and the number of callers for each.
     waiting: Mutex<BTreeMap<(GroupId, Revision), usize>>,
     is_in_use: AtomicBool,
-    /// The last ticket, which only a planted fault reads.
+    /// The highest ticket that this node has received.
     last: AtomicU64,
 }
 
@@ -111,6 +111,12 @@ impl Tickets {
         self.shared.above.fetch_max(revision.0, Ordering::Relaxed);
     }
 
+    /// Returns the highest ticket or partition clock that this node has seen, if tickets are used at all.
+    pub fn highest(&self) -> Option<Revision> {
+        let highest = self.shared.above.load(Ordering::Relaxed).max(self.shared.last.load(Ordering::Relaxed));
+        (highest > 0).then_some(Revision(highest))
+    }
+
     /// Returns whether the keys are split, so that writes need tickets.
     fn are_in_use(&self) -> bool {
         self.shared.is_in_use.load(Ordering::Relaxed)
@@ -146,7 +152,7 @@ impl Tickets {
             }
         });
         let grant = self.rounds.next().await?;
-        planted!(TicketCached => self.shared.last.store(grant.ticket.0, Ordering::Relaxed));
+        self.shared.last.fetch_max(grant.ticket.0, Ordering::Relaxed);
         Ok(grant)
     }
 }

@@ -76,6 +76,26 @@ fn rec_7_a_recovered_meta_group_does_not_reuse_the_id_of_a_lost_split() {
 }
 
 #[test]
+fn rec_8_a_recovered_meta_group_continues_above_the_holds_of_every_online_node() {
+    let at = mareedb_ipc::wire::Revision::from_unix_ms;
+    let report = |clock_ms: Option<u64>| Survivor {
+        group: mareedb_ipc::wire::META_GROUP,
+        replica: mareedb_ipc::wire::ReplicaId(1),
+        last: None,
+        is_intact: true,
+        voters: Vec::new(),
+        clock: clock_ms.map(at),
+        parts: Vec::new(),
+        has_more_parts: false,
+    };
+    let reports = [None, Some(90_000), Some(5_000)].map(|clock_ms| [report(clock_ms)]);
+    let end = |nodes: usize| {
+        meta_recovery::revisions_end(&(1..).map(NodeId).zip(reports[..nodes].iter().map(|it| &it[..])).collect())
+    };
+    assert_eq!((end(1), end(3)), (at(0), at(98_000)), "REC-8");
+}
+
+#[test]
 fn rec_7_each_lost_split_is_recorded_at_the_end_of_its_parent() {
     let mut metadata = five_replicas().metadata;
     // The partition's latest split was rejected, and an earlier one created partition 7.

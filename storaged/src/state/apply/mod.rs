@@ -263,6 +263,7 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
         Command::Advance { to } => {
             if to == Revision(0) {
                 shared_leases::on_recovery(&mut batch.state);
+                two_phase::rounds::on_recovery(batch, context);
             }
             encode(&Outcome::Ticked).into()
         }

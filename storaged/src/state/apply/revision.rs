@@ -28,7 +28,8 @@ fn min_revision(state: &StateRecord, command: &Command, stamp: Stamp) -> Revisio
     let wanted = match command {
         _ if state.level < PARTITION_LEVEL => 0,
         Command::Advance { to: Revision(0) } => {
-            return Revision(state.clock.0.saturating_add(Revision::from_unix_ms(1_000).0));
+            // REC-8: only a recovery of the meta group has a stamp.
+            return Revision(state.clock.max(stamp.revision).0.saturating_add(Revision::from_unix_ms(1_000).0));
         }
         Command::Advance { to } => to.0,
         Command::WriteAfter { after, .. } => after.0.saturating_add(1),

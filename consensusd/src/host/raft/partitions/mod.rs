@@ -24,7 +24,7 @@ use leader::LeaderHandler;
 use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::view::ClusterView;
-use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId};
+use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId, Revision};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Interval at which storaged is polled for partition sizes. It announces all other changes itself.
@@ -60,6 +60,8 @@ pub(crate) struct Partitions {
     heartbeats: heartbeats::Heartbeats,
     elections: elections::Elections,
     transactions: transactions::OpenTransactions,
+    /// See [`Tickets::highest`].
+    highest_revision: Option<Revision>,
 }
 
 impl Partitions {
@@ -173,10 +175,11 @@ impl Partitions {
             PartitionEvent::States(states) => {
                 self.is_reading = false;
                 let Some(states) = states else { return };
-                // After a recovery of the meta group, its ceiling may be below revisions that have been issued.
+                // A recovery of the meta group knows only the revisions that were reported to it.
                 if let Some(clock) = states.iter().filter_map(|state| state.ticket_clock).max() {
                     tickets.on_partition_clock(clock);
                 }
+                self.highest_revision = tickets.highest();
                 let before =
                     std::mem::replace(&mut self.states, states.into_iter().map(|state| (state.group, state)).collect());
                 let phase =

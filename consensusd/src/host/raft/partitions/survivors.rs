@@ -12,7 +12,7 @@ use crate::messages::partition_report::Survivor;
 use crate::messages::raft::next_era;
 use crate::partitions::leaders::Leaders;
 use crate::partitions::recovery::{self, Online};
-use crate::partitions::steps;
+use crate::partitions::{meta_recovery, steps};
 use crate::replica::Replica;
 use crate::replica::start::Takeover;
 use crate::rpc::peers::OFFLINE_MS;
@@ -21,7 +21,7 @@ use mareedb_ipc::wire::era;
 use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::stable::members::MembersError;
 use mareedb_ipc::wire::stable::partition::Split;
-use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, ReplicaId};
+use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, ReplicaId, Revision};
 
 /// The number of parts of transactions that a survivor lists.
 const PARTS_MAX: usize = 100;
@@ -65,7 +65,10 @@ pub(super) fn survivors(
     let survivor = |replica: &Replica| {
         let members = replica.raft().members();
         let nodes = |set: Vec<ReplicaId>| set.iter().filter_map(|id| Some(members.location(*id)?.node)).collect();
-        let clock = partitions.states.get(&replica.group()).and_then(|state| state.ticket_clock);
+        let clock = match replica.group() {
+            META_GROUP => partitions.highest_revision,
+            group => partitions.states.get(&group).and_then(|state| state.ticket_clock),
+        };
         let parts = partitions.transactions.at_risk(replica.group(), clock.unwrap_or_default());
         Survivor {
             group: replica.group(),
@@ -125,6 +128,7 @@ impl Takeovers {
         self.meta = Some(Takeover {
             term: next_era(survivor.last.map_or(0, |last| last.term)),
             members: steps::membership(metadata, vec![[survivor.replica].into()], replicas),
+            revision: meta_recovery::revisions_end(&online),
         });
         Ok(())
     }
@@ -137,7 +141,7 @@ impl Takeovers {
         let (metadata, me) = cluster.metadata().zip(cluster.my_id())?;
         let (replica, term) = *metadata.recoveries.get(&group)?;
         let members = steps::membership(metadata, vec![[replica].into()], [(replica, me)].into_iter());
-        (groups.registered(group) == Some(replica)).then_some(Takeover { term, members })
+        (groups.registered(group) == Some(replica)).then_some(Takeover { term, members, revision: Revision(0) })
     }
 
     /// Restarts the replicas that have yet to take over their groups.

@@ -77,6 +77,20 @@ fn decide(
     Ok(Outcome::Committed { revision })
 }
 
+/// REC-8: ends the sessions of a recovered meta group, which is the only group whose recovery has a stamp.
+///
+/// A lost round may have committed a transaction that the partitions have applied. If its `Commit` were aborted when it
+/// is resent, the gateway would run the transaction again. Without the session, it reports an unknown outcome.
+pub(in crate::state::apply) fn on_recovery(batch: &mut Batch, context: &ApplyContext) {
+    planted!(LostCommitAborted => return);
+    if context.unix_ms > 0 {
+        for id in Vec::from_iter(batch.sessions().map(|(id, _)| id)) {
+            batch.remove_outcomes(id, 0, None);
+            batch.set_session(id, None);
+        }
+    }
+}
+
 /// Deletes the decisions that a partition has applied. Its `n` pair lets later scans skip their tombstones.
 fn forget(batch: &mut Batch, group: GroupId, clock: Revision) -> Result<(), StoreError> {
     let Some(forgotten) = batch.read::<Revision>(&keys::delivered(group))?.filter(|it| *it < clock) else {

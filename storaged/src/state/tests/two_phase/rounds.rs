@@ -1,7 +1,8 @@
 //! Tests how the meta group decides transactions, and how long it stores the decisions.
 
 use super::*;
-use mareedb_ipc::wire::stable::log::KeyRange;
+use mareedb_ipc::wire::stable::command::{Stamp, encode_command};
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange};
 use mareedb_ipc::wire::stable::two_phase::{Commit, Round};
 use mareedb_ipc::wire::{META_GROUP, ReplicaId, decode};
 
@@ -75,6 +76,20 @@ fn txn_3_a_round_needs_a_ticket_of_its_term() {
         assert!(matches!(outcome, Outcome::NeedsTicket { .. }), "TXN-3: {outcome:?}");
     }
     assert_eq!(stored(&node), []);
+}
+
+#[test]
+fn rec_8_a_recovery_raises_the_ceiling_and_does_not_abort_a_commit_whose_round_it_may_have_lost() {
+    let (mut node, recovery) = (meta_node(), Command::Advance { to: Revision(0) });
+    let reported = Revision::from_unix_ms(3_600_000);
+    let mut entry = node.entry(META_GROUP, None, &recovery);
+    entry.body = EntryBody::Normal(Stamp::at(reported).prepend_to(&encode_command(&recovery)));
+    node.store.apply(META_GROUP, &[entry], 0).unwrap();
+    assert!(node.store.hold_status(META_GROUP).clock > reported, "REC-8");
+    node.last_ticket = reported;
+    let resent = round(vec![commit(1, CEILING)], Vec::new());
+    assert_eq!(each_outcome(node.propose(META_GROUP, &resent)), [Outcome::SessionUnknown], "REC-8");
+    node.store.verify_pairs(META_GROUP).unwrap();
 }
 
 #[test]

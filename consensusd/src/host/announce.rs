@@ -229,7 +229,7 @@ pub(super) fn build_view(
     });
     cluster.record_leader(&view, now);
     match mode {
-        Mode::Raft(raft) => raft.complete_view(&mut view),
+        Mode::Raft(raft) => raft.complete_view(&mut view, now),
         Mode::Bft(bft) => bft.complete_view(tamperlock, &mut view),
     }
     if isolation_reason.is_some() {

@@ -163,6 +163,7 @@ impl Console {
             reports,
             restarts: self.stats.restarts(now_ms),
             last_offline_ms: self.stats.last_offline_ms(),
+            waiting_transactions: self.router.waiting_transactions(),
             chains: tamperlock::chains(&self.router, view),
             is_bft: self.router.is_bft(),
             requires_tls: self.router.requires_tls(),

@@ -441,6 +441,7 @@ mod tests {
             reports: &report,
             restarts: BTreeMap::new(),
             last_offline_ms: BTreeMap::new(),
+            waiting_transactions: BTreeMap::new(),
             chains: Vec::new(),
             is_bft: false,
             is_restoring: false,

@@ -24,6 +24,7 @@ pub(crate) use security::expiries;
 use findings::Voters;
 use mareedb_api::v1;
 use mareedb_api::values::Verdict;
+use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
 use mareedb_planted::planted;
@@ -42,6 +43,8 @@ pub(crate) struct DiagnosticInput<'a> {
     /// When this node last saw each member offline, or first observed it. Online members have been reachable ever
     /// since.
     pub(crate) last_offline_ms: BTreeMap<String, u64>,
+    /// The number of this node's transactions across partitions that have had to wait for each group.
+    pub(crate) waiting_transactions: BTreeMap<GroupId, usize>,
     /// The TamperLock chains of the groups that have one.
     pub(crate) chains: Vec<v1::Chain>,
     /// Whether this node is in BFT mode.
@@ -249,7 +252,7 @@ pub(crate) fn diagnose(input: &DiagnosticInput<'_>, view: &ClusterView, report_f
         notices.extend(placement::notices(view));
     }
     notices.extend(input.awaits_native_data.then(findings::awaiting_data));
-    notices.extend(transactions::notices(view));
+    notices.extend(transactions::notices(input, view));
     notices.extend(chains::notices(&input.chains, input.now_ms));
     let etcd = etcd::status(input, view);
     notices.extend(etcd.iter().flat_map(|status| etcd::notices(input, view, status)));

@@ -101,6 +101,7 @@ pub struct Router {
     /// Slots for reads that wait for a future revision.
     revision_waits: Semaphore,
     leader_waits: outage::LeaderWaits,
+    transaction_waits: outage::TransactionWaits,
     remote_elections: elections::RemoteElections,
     /// Slots for chain requests.
     chain_requests: Semaphore,
@@ -209,6 +210,7 @@ impl Router {
             places: Places::new(&config),
             revision_waits: Semaphore::new(slots_max.min(Semaphore::MAX_PERMITS)),
             leader_waits: outage::LeaderWaits::default(),
+            transaction_waits: outage::TransactionWaits::default(),
             remote_elections: elections::RemoteElections::default(),
             chain_requests: Semaphore::new(chain::CHAIN_REQUESTS_MAX),
             shutdown: Shutdown::default(),

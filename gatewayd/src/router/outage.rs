@@ -8,7 +8,7 @@ use mareedb_api::ApiError;
 use mareedb_ipc::wire::{GroupId, META_GROUP};
 use mareedb_planted::planted;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
 /// The number of requests that wait for each group to get a leader.
@@ -56,7 +56,46 @@ impl Drop for LeaderWait<'_> {
     }
 }
 
+/// The number of this node's transactions across partitions that each group has kept waiting.
+#[derive(Default)]
+pub(super) struct TransactionWaits(Mutex<BTreeMap<GroupId, usize>>);
+
+/// A transaction's places in [`TransactionWaits`], which it keeps until it ends.
+pub(super) struct TransactionWait<'a> {
+    all: &'a TransactionWaits,
+    groups: Mutex<BTreeSet<GroupId>>,
+}
+
+impl<'a> TransactionWait<'a> {
+    pub(super) fn new(router: &'a Router) -> TransactionWait<'a> {
+        TransactionWait { all: &router.transaction_waits, groups: Mutex::default() }
+    }
+
+    /// Records that a group has not responded.
+    pub(super) fn add(&self, group: GroupId) {
+        if self.groups.lock().insert(group) {
+            *self.all.0.lock().entry(group).or_default() += 1;
+        }
+    }
+}
+
+impl Drop for TransactionWait<'_> {
+    fn drop(&mut self) {
+        for group in std::mem::take(self.groups.get_mut()) {
+            let mut all = self.all.0.lock();
+            if let Some(others @ 1..) = all.remove(&group).map(|count| count - 1) {
+                all.insert(group, others);
+            }
+        }
+    }
+}
+
 impl Router {
+    /// Returns how many of the transactions that this node is coordinating have had to wait for each group.
+    pub(crate) fn waiting_transactions(&self) -> BTreeMap<GroupId, usize> {
+        self.transaction_waits.0.lock().clone()
+    }
+
     /// Whether a group that `[start, end)` depends on has lost its majority: one of its partitions, or the meta group if
     /// that issues their tickets.
     pub(crate) fn has_outage(&self, start: &[u8], end: &[u8]) -> bool {

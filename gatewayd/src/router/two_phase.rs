@@ -2,7 +2,7 @@
 //! 70).
 
 use super::errors::outcome_error;
-use super::outage::LeaderWait;
+use super::outage::{LeaderWait, TransactionWait};
 use super::trace::Trace;
 use super::write::{blocked, classify, final_error, interrupted};
 use super::{AttemptError, PartitionRef, RETRY_DELAY, Router};
@@ -65,8 +65,9 @@ struct Driver<'a> {
     trace: Trace<'a>,
     connected_at: ConnectedAt,
     deadline: Instant,
-    /// The number of attempts that have not committed before their holds expired.
+    /// How often the lifetime of the holds has been doubled, because attempts were too slow for it.
     times_late: u8,
+    waits: TransactionWait<'a>,
 }
 
 /// A command for which no outcome has arrived.
@@ -74,6 +75,8 @@ struct Unanswered {
     failure: Failure,
     attempt: Attempt,
     error: AttemptError,
+    /// Whether the time has run out although the command was proposed, and the group has kept a working leader.
+    is_slow: bool,
 }
 
 /// Releases the holds of an attempt whose request is cancelled, as when its client disconnects. They would otherwise
@@ -116,7 +119,8 @@ impl Router {
         let (home, extent) = (two_phase::home_key(&transaction.txn), two_phase::extent(&transaction.txn));
         let trace = Trace::start(self, operation, &home);
         let connected_at = self.pauses.connection();
-        let mut driver = Driver { router: self, transaction, trace, connected_at, deadline, times_late: 0 };
+        let waits = TransactionWait::new(self);
+        let mut driver = Driver { router: self, transaction, trace, connected_at, deadline, times_late: 0, waits };
         let (leader_wait, mut adopters) = (LeaderWait::new(self), BTreeSet::new());
         let (mut times_blocked, mut turn) = (0, None);
         loop {
@@ -149,6 +153,11 @@ impl Router {
                     (not_ready("it did not commit before its holds expired"), None)
                 }
                 End::Retry(Retry::Unanswered(group)) => {
+                    driver.waits.add(group);
+                    if unanswered.as_ref().is_some_and(|command| command.is_slow) {
+                        // The hold has taken twice its lifetime, so doubling that would not be enough.
+                        driver.times_late = driver.times_late.saturating_add(2);
+                    }
                     (leader_wait.limit(group, not_applied(group, unanswered)), None)
                 }
             };
@@ -206,7 +215,8 @@ impl Driver<'_> {
         if matches!(step, Step::Propose { .. }) {
             // PART-9: holds that cannot commit would only block other requests.
             if let Some((group, error)) = self.find_leaderless(coordinator.partitions()) {
-                let unanswered = Unanswered { failure: Failure::NotApplied, attempt: Attempt::NotProposed, error };
+                let (failure, attempt) = (Failure::NotApplied, Attempt::NotProposed);
+                let unanswered = Unanswered { failure, attempt, error, is_slow: false };
                 return Ok((End::Retry(Retry::Unanswered(group)), Some(unanswered)));
             }
             self.check_disk_space(coordinator.partitions())?;
@@ -291,6 +301,8 @@ impl Driver<'_> {
         let hold_timeout = Duration::from_millis(2 * hold_ms(self.times_late));
         let until = if group == META_GROUP { self.deadline } else { self.deadline.min(Instant::now() + hold_timeout) };
         let mut state = WriteState::<(Request, Bytes)>::Unnumbered;
+        let leader = || router.view().and_then(|view| view.group(group)?.leader);
+        let first_leader = leader();
         loop {
             let attempt = async {
                 if state.request().is_none() {
@@ -314,9 +326,15 @@ impl Driver<'_> {
             };
             state = match state.after(attempt) {
                 Ok(next) if Instant::now() < until => next,
-                Ok(next) => return Err(Unanswered { failure: next.failure(), attempt, error }),
-                Err(failure) => return Err(Unanswered { failure, attempt, error }),
+                Ok(next) => {
+                    let failure = next.failure();
+                    let is_slow =
+                        failure == Failure::OutcomeUnknown && leader() == first_leader && !router.is_down(group);
+                    return Err(Unanswered { failure, attempt, error, is_slow });
+                }
+                Err(failure) => return Err(Unanswered { failure, attempt, error, is_slow: false }),
             };
+            self.waits.add(group);
             router.wait_to_retry(RETRY_DELAY, until).await;
         }
     }
@@ -364,7 +382,7 @@ fn not_applied(group: GroupId, unanswered: Option<Unanswered>) -> AttemptError {
 
 fn outcome_unknown(commit: Option<Unanswered>) -> ApiError {
     match commit {
-        Some(Unanswered { failure, attempt, error }) => final_error(failure, attempt, error),
+        Some(Unanswered { failure, attempt, error, .. }) => final_error(failure, attempt, error),
         None => outcome_error(Outcome::BelowLowWater),
     }
 }
@@ -394,13 +412,19 @@ mod tests {
     use std::future::{pending, ready};
     use std::pin::pin;
 
-    /// Cancels a transaction across two partitions once it has proposed its holds, or else its commit.
-    async fn cancel_transaction(node: &mut TestNode, commits: bool) {
+    /// Splits the keys, and returns a transaction across both partitions.
+    fn split(node: &mut TestNode, second_leader: Option<NodeId>) -> Transaction {
         let mut view = split_view();
         view.groups.iter_mut().for_each(|group| group.replicas = vec![(ReplicaId(1), NodeId(1), true)]);
+        view.groups[2].leader = second_leader;
         node.consensus_sends(&FromConsensus::View(Box::new(view)));
         let success = vec![Op::Delete { key: "a".into() }, Op::Delete { key: "z".into() }];
-        let transaction = Transaction { txn: Txn { success, ..Txn::default() }, ..Transaction::default() };
+        Transaction { txn: Txn { success, ..Txn::default() }, ..Transaction::default() }
+    }
+
+    /// Cancels a transaction across two partitions once it has proposed its holds, or else its commit.
+    async fn cancel_transaction(node: &mut TestNode, commits: bool) {
+        let transaction = split(node, Some(NodeId(1)));
         let held = Outcome::Held(Box::new(Held {
             deadline: Revision(1),
             succeeded: true,
@@ -419,6 +443,35 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_hold_that_times_out_under_a_working_leader_is_retried_with_a_longer_lifetime() {
+        let mut node = TestNode::new(Default::default());
+        let (transaction, router) = (split(&mut node, Some(NodeId(1))), node.router.clone());
+        let mut request = Box::pin(router.transact_across("txn", &transaction, || ready(Ok(())), later()));
+        let mut lifetimes_ms = Vec::new();
+        while lifetimes_ms.len() < 3 {
+            let (call, command) = node.next_proposal(request.as_mut()).await;
+            match decode::<Command>(&command).unwrap() {
+                Command::OpenSession { .. } => node.respond_to_proposal(call, Ok(&Outcome::SessionOpen)),
+                Command::Hold(hold) => lifetimes_ms.push(hold_ms(hold.times_late)),
+                Command::Release { .. } => node.respond_to_proposal(call, Ok(&Outcome::Ticked)),
+                other => panic!("{other:?}"),
+            }
+        }
+        assert_eq!(lifetimes_ms, [1_000, 1_000, 4_000]);
+    }
+
+    #[tokio::test]
+    async fn a_transaction_is_counted_while_it_waits_for_a_leader() {
+        let mut node = TestNode::new(Default::default());
+        let (transaction, router) = (split(&mut node, None), node.router.clone());
+        let mut request = Box::pin(router.transact_across("txn", &transaction, || ready(Ok(())), later()));
+        assert!(futures::poll!(request.as_mut()).is_pending());
+        assert_eq!(Vec::from_iter(router.waiting_transactions()), [(GroupId(2), 1)]);
+        drop(request);
+        assert!(router.waiting_transactions().is_empty());
     }
 
     #[tokio::test]

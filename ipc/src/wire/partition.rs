@@ -69,4 +69,6 @@ pub struct PartitionView {
     pub waiting_transactions: u64,
     /// The revisions of the first few of them.
     pub waiting_revisions: Vec<Revision>,
+    /// The number of the partition's holds that online nodes have found while the meta group is unavailable.
+    pub holds: usize,
 }

@@ -217,6 +217,33 @@ async fn transactions_that_wait_for_a_lost_partition_are_shown_and_finished_when
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transactions_that_wait_for_the_meta_group_are_shown() {
+    const WRITERS: usize = 16;
+    let mut testbed = healthy(test_cluster(3, "")).await;
+    let nodes = &mut testbed.cluster.nodes;
+    run_ok(&nodes[0], &["partition", "split", "m"]);
+    let (client, (committed, mut commits)) = (client_at(&nodes[0]), tokio::sync::mpsc::unbounded_channel());
+    // A part is held until its writer's next transaction, so there are always holds.
+    let mut writers = tokio::task::JoinSet::new();
+    for writer in 0..WRITERS {
+        let (client, committed) = (client.clone(), committed.clone());
+        writers.spawn(async move {
+            for value in (0..u32::MAX).map(|value| value.to_string()) {
+                let txn = client.txn().put(format!("a{writer}"), value.clone()).put(format!("u{writer}"), value);
+                let _ = committed.send(txn.await.map(drop).map_err(|error| error.to_string()));
+            }
+        });
+    }
+    for _ in 0..4 * WRITERS {
+        assert_eq!(commits.recv().await, Some(Ok(())));
+    }
+    nodes[1..].iter_mut().for_each(|node| node.kill9().unwrap());
+    await_output(&nodes[0], &["cluster", "status"], "hold keys until the meta group is available").await;
+    await_output(&nodes[0], &["cluster", "status"], "on node1 wait for a leader of").await;
+    writers.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn part_9_a_follower_shows_no_leader_that_has_lost_its_majority() {
     let mut testbed = healthy(test_cluster(5, "")).await;
     let nodes = &mut testbed.cluster.nodes;

@@ -78,9 +78,9 @@ impl RaftMode {
     }
 
     /// Adds what only this mode knows to the view.
-    pub(super) fn complete_view(&self, view: &mut ClusterView) {
+    pub(super) fn complete_view(&self, view: &mut ClusterView, now: u64) {
         self.metadata.complete_view(view);
-        self.partitions.complete_view(view);
+        self.partitions.complete_view(view, now);
     }
 
     pub(super) fn leaders(&self) -> &Leaders {

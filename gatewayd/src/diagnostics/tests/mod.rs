@@ -14,6 +14,7 @@ struct Fixture {
     reports: BTreeMap<String, NodeReport>,
     restarts: BTreeMap<String, [u32; 3]>,
     last_offline_ms: BTreeMap<String, u64>,
+    waiting_transactions: BTreeMap<mareedb_ipc::wire::GroupId, usize>,
     chains: Vec<ChainView>,
 }
 
@@ -26,6 +27,7 @@ impl Fixture {
             reports: BTreeMap::new(),
             restarts: BTreeMap::new(),
             last_offline_ms: BTreeMap::new(),
+            waiting_transactions: BTreeMap::new(),
             chains: Vec::new(),
         }
     }
@@ -46,6 +48,7 @@ impl Fixture {
             reports: &self.reports,
             restarts: self.restarts.clone(),
             last_offline_ms: self.last_offline_ms.clone(),
+            waiting_transactions: self.waiting_transactions.clone(),
             chains: self.chains.iter().map(document).collect(),
             is_bft: self.view.bft.is_some(),
             is_restoring: false,

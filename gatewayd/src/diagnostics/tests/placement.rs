@@ -48,3 +48,18 @@ fn transactions_are_reported_while_their_partition_is_unavailable() {
     let notice = notices.iter().find(|notice| notice.code == "TRANSACTIONS_WAITING").unwrap();
     assert_eq!(notice.message, "3 committed transactions wait for partition 1, at revisions 7 and 2 more");
 }
+
+#[test]
+fn holds_and_requests_are_reported_while_the_meta_group_is_unavailable() {
+    let mut fixture = in_zones([None; 3]);
+    fixture.view.groups[1].partition = Some(PartitionView { holds: 2, ..Default::default() });
+    fixture.waiting_transactions = fixture.view.groups.iter().map(|group| (group.id, 4)).collect();
+    assert_eq!(fixture.diagnose().0.notices, []);
+    fixture.view.groups[0].leader = None;
+    let notices = fixture.diagnose().0.notices.into_iter().filter(|notice| notice.code == "TRANSACTIONS_WAITING");
+    let expected = [
+        "transactions hold keys until the meta group is available: 2 in partition 1",
+        "4 transactions on node1 wait for a leader of the meta group",
+    ];
+    assert_eq!(Vec::from_iter(notices.map(|notice| notice.message)), expected);
+}

@@ -19,6 +19,7 @@ use crate::host::tamperlock::TamperLock;
 use crate::host::timer::{Schedule, Timer};
 use crate::partitions::leaders::Leaders;
 use crate::replica::tickets::Tickets;
+use crate::rpc::peers::OFFLINE_MS;
 use etcd::is_usable;
 use leader::LeaderHandler;
 use mareedb_ipc::wire::partition::PartitionState;
@@ -81,9 +82,11 @@ impl Partitions {
         self.check.expire();
     }
 
-    /// Adds the transactions that wait for each partition to the view.
-    pub(super) fn complete_view(&self, view: &mut ClusterView) {
-        self.transactions.complete_view(view);
+    /// Adds the transactions that wait for each partition, or in it, to the view.
+    pub(super) fn complete_view(&self, view: &mut ClusterView, now: u64) {
+        let survivors = view.members.iter().flat_map(|member| self.leaders.survivors(member.id, now, OFFLINE_MS));
+        let reported = Vec::from_iter(survivors.filter(|it| it.group.is_meta()).flat_map(|it| &it.parts));
+        self.transactions.complete_view(view, &reported);
     }
 
     /// Polls storaged for the partition states and the open transactions.

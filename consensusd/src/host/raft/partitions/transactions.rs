@@ -11,7 +11,7 @@ use crate::replica::Replica;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, META_GROUP, Revision};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Interval between reads. A decision that two of them find is waiting.
 const READ_MS: u64 = 1_000;
@@ -28,7 +28,7 @@ pub(crate) struct OpenTransactions {
     decided: BTreeMap<GroupId, Vec<OpenPart>>,
     /// The last revision of each partition in the read before.
     earlier: BTreeMap<GroupId, Revision>,
-    /// The holds of this node's replicas, while the meta group has no majority.
+    /// The holds of this node's replicas, while the meta group has no majority or no leader.
     held: Vec<OpenPart>,
 }
 
@@ -48,14 +48,14 @@ async fn read_holds(replica: Replica) -> Vec<OpenPart> {
 }
 
 impl OpenTransactions {
-    /// Reads the decisions, and the holds if they may be needed for a recovery of the meta group.
+    /// Reads the decisions, and the holds if they wait for the meta group.
     pub(super) fn read_if_due(&mut self, io: &Io, cluster: &Cluster, groups: &Groups, now: u64) {
         let is_split = cluster.metadata().is_some_and(|metadata| metadata.native_partitions().nth(1).is_some());
         let Some(meta) = groups.get(META_GROUP).filter(|_| is_split && !self.is_reading) else { return };
         if !self.read.fires(now, READ_MS) {
             return;
         }
-        let holders = match has_majority(cluster, meta, now) {
+        let holders = match has_majority(cluster, meta, now) && meta.leader_node().is_some() {
             true => Vec::new(),
             false => groups.partitions().filter(|replica| !replica.group().is_etcd()).cloned().collect(),
         };
@@ -116,9 +116,15 @@ impl OpenTransactions {
         &all[all.partition_point(|part| part.revision <= clock)..]
     }
 
-    pub(crate) fn complete_view(&self, view: &mut ClusterView) {
+    /// `reported` are the holds that other nodes have found, because no node needs to have all partitions.
+    pub(super) fn complete_view(&self, view: &mut ClusterView, reported: &[&OpenPart]) {
+        let mut holds: BTreeMap<GroupId, BTreeSet<_>> = BTreeMap::new();
+        for part in self.held.iter().chain(reported.iter().copied()) {
+            holds.entry(part.partition).or_default().insert(part.id);
+        }
         for group in &mut view.groups {
             if let Some(partition) = &mut group.partition {
+                partition.holds = holds.get(&group.id).map_or(0, BTreeSet::len);
                 let waiting = self.waiting(group.id);
                 partition.waiting_transactions = waiting.len() as u64;
                 partition.waiting_revisions = waiting.iter().take(SHOWN_MAX).map(|part| part.revision).collect();

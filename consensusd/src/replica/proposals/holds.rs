@@ -1,7 +1,7 @@
 //! Resolves the parts of transactions that a partition holds, without any help from their coordinators (ADR 70).
 
 use super::Proposals;
-use crate::replica::tickets::hold_timer::{CHECK_INTERVAL, HoldTimer};
+use crate::replica::tickets::hold_timer::HoldTimer;
 use crate::rt;
 use futures::StreamExt;
 use mareedb_ipc::wire::Revision;
@@ -49,7 +49,7 @@ impl Proposals {
         let mut needs_ticket = !me.stamper.has_open_transactions();
         while me.raft.leading_term().is_some() && (needs_ticket || me.stamper.has_open_transactions()) {
             me.raft.wake();
-            rt::sleep(CHECK_INTERVAL).await;
+            rt::sleep(timer.check_interval()).await;
             let is_busy = me.queue.lock().is_busy();
             if let Some(above) = timer.check(rt::now(), me.raft.holds().get(), is_busy) {
                 needs_ticket = false;

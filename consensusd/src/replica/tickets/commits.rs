@@ -18,8 +18,12 @@ use tokio::sync::Notify;
 
 /// The least time between the starts of two rounds. Each uses up tickets, which must not outrun the time.
 const ROUND_INTERVAL: Duration = Duration::from_millis(1);
-/// How long delivered decisions wait for a round with commits, before one is logged only to delete them.
-const CLEANUP_DELAY: Duration = Duration::from_millis(100);
+/// The longest pause after a round. Each lasts as long as its round did, so that the rounds of a busy cluster have more
+/// commits. It overlaps with a lone client's next holds.
+const ROUND_PAUSE_MAX: Duration = Duration::from_millis(5);
+/// The interval between deletions of the delivered decisions, each of which searches those of every partition. If no
+/// commit is waiting by then, a round is logged only to delete them.
+const CLEANUP_INTERVAL: Duration = Duration::from_millis(100);
 /// The size of the commits after which a round is full.
 const ROUND_BYTES_MAX: usize = 512 << 10;
 /// The number of waiting commits above which more are rejected. They would hardly meet their deadlines.
@@ -36,7 +40,7 @@ pub(in crate::replica) struct Commits {
 #[derive(Default)]
 struct Queue {
     waiting: VecDeque<(Commit, Proposal)>,
-    /// Whether partitions have reported decisions as applied since the last round started.
+    /// Whether partitions have reported decisions as applied since the last deletion started.
     has_delivered: bool,
     /// Whether a task is running rounds.
     running: bool,
@@ -52,7 +56,6 @@ impl Queue {
             is_first || total <= bytes_max
         });
         let count = fitting.count();
-        self.has_delivered = false;
         self.waiting.drain(..count).collect()
     }
 }
@@ -112,6 +115,7 @@ impl Replica {
 
     async fn run_rounds(&self) {
         let commits = &self.0.commits;
+        let mut next_cleanup = rt::now() + CLEANUP_INTERVAL;
         loop {
             let queued = commits.queued.notified();
             let is_cleanup = {
@@ -123,20 +127,25 @@ impl Replica {
                 queue.waiting.is_empty()
             };
             if is_cleanup {
-                let _ = rt::timeout(CLEANUP_DELAY, queued).await;
+                let _ = rt::timeout(next_cleanup.saturating_duration_since(rt::now()), queued).await;
             }
-            let next_start = rt::now() + ROUND_INTERVAL;
+            let started = rt::now();
+            let deletes = started >= next_cleanup;
+            if deletes {
+                next_cleanup = started + CLEANUP_INTERVAL;
+                commits.queue.lock().has_delivered = false;
+            }
             let bytes_max = ROUND_BYTES_MAX.min(self.rpc().command_limit().effective().bytes / 2);
             let waiting = commits.queue.lock().next_round(bytes_max);
-            Box::pin(self.run_round(waiting)).await;
-            if rt::now() < next_start {
-                rt::sleep_until(next_start).await;
-            }
+            Box::pin(self.run_round(waiting, deletes)).await;
+            let ended = rt::now();
+            let pause = ROUND_PAUSE_MAX.min(ended.saturating_duration_since(started));
+            rt::sleep_until((ended + pause).max(started + ROUND_INTERVAL)).await;
         }
     }
 
     /// Decides these commits, and replies to each.
-    async fn run_round(&self, waiting: Vec<(Commit, Proposal)>) {
+    async fn run_round(&self, waiting: Vec<(Commit, Proposal)>, deletes: bool) {
         let (mut commits, mut calls): (Vec<Commit>, Vec<Call>) = Default::default();
         for (commit, proposal) in waiting {
             // ONCE-2: the client of an expired command may have given up.
@@ -147,7 +156,7 @@ impl Replica {
                 calls.push(proposal.call);
             }
         }
-        let (outcomes, error) = match self.decide(commits).await {
+        let (outcomes, error) = match self.decide(commits, deletes).await {
             Ok(outcomes) => (outcomes, ConsensusError::Uncertain),
             Err(error) => (Vec::new(), error),
         };
@@ -157,14 +166,15 @@ impl Replica {
         }
     }
 
-    /// Logs a round, and returns the encoded outcome of each commit.
-    async fn decide(&self, commits: Vec<Commit>) -> Result<Vec<Bytes>, ConsensusError> {
+    /// Logs a round, and returns the encoded outcome of each commit. If it `deletes`, it has the delivered decisions.
+    async fn decide(&self, commits: Vec<Commit>, deletes: bool) -> Result<Vec<Bytes>, ConsensusError> {
         let term = self.raft().leading_term().ok_or_else(|| self.not_leader())?;
         let mut state = self.lock_ledger(term).await?;
-        if commits.is_empty() && !state.ledger.has_delivered() {
+        let delivered = if deletes { state.ledger.take_delivered() } else { Vec::new() };
+        if commits.is_empty() && delivered.is_empty() {
             return Ok(Vec::new());
         }
-        let (revision, delivered) = state.ledger.start_round(self.proposals().time());
+        let revision = state.ledger.start_round(self.proposals().time());
         let ticket = Ticket { revision, term: state.term, after: Revision(0) };
         let is_covered = self.cover(revision).await.is_ok();
         drop(state);

@@ -7,7 +7,9 @@ use mareedb_ipc::wire::storage::HoldStatus;
 use std::time::{Duration, Instant};
 
 /// The interval between checks, which is also the idle time before the first ticket. A commit usually takes less.
-pub(in crate::replica) const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// The interval to which that grows while the partition is active, and so gets its decisions with its batches.
+const ACTIVE_CHECK_INTERVAL_MAX: Duration = Duration::from_millis(20);
 /// The longest time between two tickets.
 const TICKET_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
@@ -17,13 +19,20 @@ pub(in crate::replica) struct HoldTimer {
     /// When the partition was last active or a ticket was due, and the idle time after which the next one is.
     idle: (Instant, Duration),
     last_ticket: Instant,
+    check_interval: Duration,
     /// A time, the clock then, and a deadline that neither the earliest hold nor any first attempt's exceeded then.
     sample: Option<(Instant, Revision, Revision)>,
 }
 
 impl HoldTimer {
     pub(in crate::replica) fn new(now: Instant, status: HoldStatus) -> HoldTimer {
-        HoldTimer { clock: status.clock, idle: (now, CHECK_INTERVAL), last_ticket: now, sample: None }
+        let (idle, check_interval) = ((now, CHECK_INTERVAL), CHECK_INTERVAL);
+        HoldTimer { clock: status.clock, idle, last_ticket: now, check_interval, sample: None }
+    }
+
+    /// Returns the time until the next check.
+    pub(in crate::replica) fn check_interval(&self) -> Duration {
+        self.check_interval
     }
 
     /// Returns the revision that a ticket must exceed, if one is due. A partition that `is_busy` gets its decisions with
@@ -31,6 +40,9 @@ impl HoldTimer {
     pub(in crate::replica) fn check(&mut self, now: Instant, status: HoldStatus, is_busy: bool) -> Option<Revision> {
         if std::mem::replace(&mut self.clock, status.clock) != status.clock || is_busy {
             self.idle = (now, CHECK_INTERVAL);
+            self.check_interval = ACTIVE_CHECK_INTERVAL_MAX.min(self.check_interval + CHECK_INTERVAL);
+        } else {
+            self.check_interval = CHECK_INTERVAL;
         }
         let (above, (since, pause)) = (self.overdue(now, status), self.idle);
         if now < since + pause && now < self.last_ticket + TICKET_INTERVAL_MAX {
@@ -82,6 +94,17 @@ mod tests {
         let times = |is_busy| Vec::from_iter(tickets(300, is_busy, |_| status(7, 7)).into_iter().map(|(ms, _)| ms));
         assert_eq!(times(false), [5, 15, 35, 75, 155, 255]);
         assert_eq!(times(true), [100, 200, 300]);
+    }
+
+    #[test]
+    fn an_active_partition_is_checked_less_often() {
+        let now = crate::rt::now();
+        let mut timer = HoldTimer::new(now, status(7, 7));
+        let intervals = [true, true, true, true, false].map(|is_busy| {
+            timer.check(now, status(7, 7), is_busy);
+            timer.check_interval().as_millis()
+        });
+        assert_eq!(intervals, [10, 15, 20, 20, 5]);
     }
 
     #[test]

@@ -105,15 +105,20 @@ impl Ledger {
         !self.delivered.is_empty()
     }
 
-    /// Reserves the ticket of a round. Returns it with the last decision that the round deletes in each partition.
-    pub(super) fn start_round(&mut self, time: Revision) -> (Revision, Vec<(GroupId, Revision)>) {
+    /// Returns the last decision that a round may delete in each partition.
+    pub(super) fn take_delivered(&mut self) -> Vec<(GroupId, Revision)> {
+        std::mem::take(&mut self.delivered).into_iter().collect()
+    }
+
+    /// Reserves the ticket of a round.
+    pub(super) fn start_round(&mut self, time: Revision) -> Revision {
         assert!(self.round.is_none(), "TXN-7: only one round is in flight");
         self.last = self.last.max(ticket_after(time.max(self.wanted)));
         let by_tickets = (0..ROUND_LEAD_TICKETS).fold(self.last, |ticket, _| ticket_after(ticket));
         let by_time = ticket_after(Revision(time.0.saturating_add(Revision::from_unix_ms(ROUND_LEAD_MS).0)));
         let ticket = by_tickets.max(by_time);
         self.round = Some(ticket);
-        (ticket, std::mem::take(&mut self.delivered).into_iter().collect())
+        ticket
     }
 
     /// Returns the ticket of the round in flight.
@@ -157,7 +162,7 @@ mod tests {
     #[test]
     fn txn_7_no_ticket_passes_a_round_in_flight() {
         let (mut ledger, time) = (Ledger::default(), Revision::from_unix_ms(1_000));
-        let (round, _) = ledger.start_round(time);
+        let round = ledger.start_round(time);
         assert_eq!(take(&mut ledger, round, NONE), None, "TXN-7");
         let later = Revision::from_unix_ms(2_000);
         let tickets = Vec::from_iter(std::iter::from_fn(|| take(&mut ledger, NONE, later)).take(100));
@@ -170,7 +175,7 @@ mod tests {
     #[test]
     fn txn_7_later_tickets_exceed_the_revisions_of_a_round() {
         let mut ledger = Ledger::default();
-        let (round, _) = ledger.start_round(NONE);
+        let round = ledger.start_round(NONE);
         ledger.end_round([]);
         assert!(take(&mut ledger, NONE, NONE) > Some(revision_in_round(round, ROUND_COMMITS_MAX - 1)), "TXN-7");
     }
@@ -190,7 +195,7 @@ mod tests {
         let mut ledger = Ledger::default();
         for ms in 1..1_000 {
             let time = Revision::from_unix_ms(ms);
-            let (round, _) = ledger.start_round(time);
+            let round = ledger.start_round(time);
             assert_eq!(round.unix_ms(), ms + ROUND_LEAD_MS);
             assert!((0..ROUND_LEAD_TICKETS).all(|_| take(&mut ledger, NONE, time).is_some()));
             ledger.end_round([]);
@@ -206,7 +211,8 @@ mod tests {
         assert!(!ledger.has_delivered());
         assert_eq!(deliver(&mut ledger, A, 5, 1_000), (vec![6], 6));
         assert_eq!(deliver(&mut ledger, A, 9, 1_000), (vec![], 0));
-        assert_eq!(ledger.start_round(NONE).1, [(A, Revision(6))]);
+        assert_eq!(ledger.take_delivered(), [(A, Revision(6))]);
+        ledger.start_round(NONE);
         ledger.end_round([(B, decision(10))]);
         assert_eq!(deliver(&mut ledger, B, 0, 1_000), (vec![5, 10], 10));
     }

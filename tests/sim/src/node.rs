@@ -53,6 +53,8 @@ pub struct Node {
     pub clone_of: Cell<Option<usize>>,
     /// The time until which the disk stalls, in nanoseconds.
     pub stalled_until: Cell<u64>,
+    /// Whether storaged applies no entries, although it writes its log.
+    pub is_apply_stalled: Cell<bool>,
     /// Whether the disk is full.
     pub full: Cell<bool>,
     /// Whether the disk has failed.
@@ -87,6 +89,7 @@ impl Node {
             tampered: RefCell::default(),
             clone_of: Cell::new(None),
             stalled_until: Cell::new(0),
+            is_apply_stalled: Cell::new(false),
             full: Cell::new(false),
             broken: Cell::new(false),
             brief_runs: Cell::new(0),

@@ -20,9 +20,11 @@ use std::rc::Rc;
 const INTERVAL_MS: u64 = 3_000;
 /// Split points before, between and within the clients' keys. `bank.c` spreads the bank over two partitions.
 const BOUNDARIES: [&str; 9] = ["bank.c", "bank.c", "counter", "k0", "k1", "k3", "once.", "once.1", "probe"];
-/// The same two in runs that concentrate on transactions. The first split point is used at once.
+/// The split point that a run about transactions uses at once.
+pub const FIRST_BOUNDARY: &str = "job.2";
+/// The interval and the split points in such a run.
 const TRANSACTIONS_INTERVAL_MS: u64 = 1_000;
-const TRANSACTIONS_BOUNDARIES: [&str; 6] = ["job.2", "job.2", "bank.c", "k1", "moved.2", "p"];
+const TRANSACTIONS_BOUNDARIES: [&str; 6] = [FIRST_BOUNDARY, FIRST_BOUNDARY, "bank.c", "k1", "moved.2", "p"];
 /// Number of replicas per partition with `spread` placement.
 const REPLICAS: usize = 3;
 
@@ -43,6 +45,8 @@ pub struct Partitioned {
     has_operator: bool,
     /// Whether the clients mostly run transactions across partitions.
     pub is_about_transactions: bool,
+    /// Whether the hazards of those transactions are staged before the random faults.
+    pub stages_hazards: bool,
 }
 
 impl Partitioned {
@@ -84,6 +88,7 @@ pub fn plan(seed: u64) -> Plan {
             has_etcd: false,
             has_operator: true,
             is_about_transactions: false,
+            stages_hazards: false,
         }),
         ..plan
     }
@@ -106,6 +111,8 @@ pub fn plan_with_transactions(seed: u64) -> Plan {
     let mut rng = Random::of(seed, 27);
     let mut plans = std::iter::repeat_with(|| plan(rng.next_u64()));
     let plan = plans.find(|plan| plan.spares == 0 && plan.byte_ns == 0).expect("the plans do not end");
+    // The scripts assume that a step is much shorter than a hold. In the other runs, the first split happens under load.
+    let stages_hazards = seed.is_multiple_of(2) && !plan.fault_free && plan.delay_us <= 1_000 && plan.write_us <= 2_000;
     Plan {
         faulty_s: 10,
         gap_ms: *rng.pick(&[700, 1_500, 3_000]),
@@ -116,7 +123,12 @@ pub fn plan_with_transactions(seed: u64) -> Plan {
         value_bytes: *rng.pick(&[0, 400]),
         loss: None,
         joins_ns: None,
-        partitions: plan.partitions.map(|it| Partitioned { split_bytes: 0, is_about_transactions: true, ..it }),
+        partitions: plan.partitions.map(|it| Partitioned {
+            split_bytes: 0,
+            is_about_transactions: true,
+            stages_hazards,
+            ..it
+        }),
         ..plan
     }
 }
@@ -163,7 +175,7 @@ pub async fn operate(cluster: Rc<Cluster>, seed: u64) {
     let (mut interval_ms, mut boundaries) = (INTERVAL_MS, &BOUNDARIES[..]);
     if cluster.plan.is_about_transactions() {
         (interval_ms, boundaries) = (TRANSACTIONS_INTERVAL_MS, &TRANSACTIONS_BOUNDARIES[..]);
-        operator.submit(MembersAction::Partition(PartitionAction::Split { at: boundaries[0].into() })).await;
+        operator.submit(MembersAction::Partition(PartitionAction::Split { at: FIRST_BOUNDARY.into() })).await;
     }
     loop {
         operator.pause(interval_ms).await;

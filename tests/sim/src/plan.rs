@@ -308,6 +308,11 @@ impl Plan {
         self.partitions.is_some_and(|it| it.is_about_transactions)
     }
 
+    /// Returns whether the hazards of transactions across partitions are staged.
+    pub fn stages_hazards(&self) -> bool {
+        self.partitions.is_some_and(|it| it.stages_hazards)
+    }
+
     /// Returns the total number of nodes, including spares.
     pub fn machines(&self) -> usize {
         self.nodes + self.spares

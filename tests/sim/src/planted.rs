@@ -16,6 +16,21 @@ const BREAKS_ATOMICITY: [Fault; 6] = [
     Fault::StampBeforeFinish,
 ];
 
+/// The faults in those transactions that need a staged hazard.
+const NEEDS_HAZARD: [Fault; 11] = [
+    Fault::RetryIgnoresHold,
+    Fault::DeadlineIgnored,
+    Fault::HoldNeverExpires,
+    Fault::RoundOutlivesTerm,
+    Fault::FinishRepeated,
+    Fault::SplitIgnoresHolds,
+    Fault::HoldIgnoresSplit,
+    Fault::TicketPassesRound,
+    Fault::CloseIgnoresHolds,
+    Fault::FloorBeforeFinish,
+    Fault::ReleaseAfterCommit,
+];
+
 /// Returns the ids of the invariants that a planted fault breaks, and substrings of the exit or alarm messages that it
 /// causes. The table in docs/internals/simulation.md must match.
 pub fn symptoms(fault: Fault) -> &'static [&'static str] {
@@ -81,6 +96,10 @@ pub fn symptoms(fault: Fault) -> &'static [&'static str] {
         Fault::KeysNotInherited => &["ONCE-1"],
         // The partition is permanently leaderless.
         Fault::DropsUnconfirmed => &["LIVE"],
+        Fault::RetryIgnoresHold => &["ONCE-1"],
+        Fault::HoldNeverExpires => &["TXN-3"],
+        Fault::FinishRepeated => &["TXN-4"],
+        _ if NEEDS_HAZARD.contains(&fault) => &["TXN-1"],
         _ if requires_transactions(fault) => &["TXN-1", "LIN-1", "ONCE-1"],
         // Other tests detect the remaining faults.
         _ => &[],
@@ -134,7 +153,7 @@ pub fn requires_partitions(fault: Fault) -> bool {
 
 /// Returns whether a planted fault is in the code of transactions across partitions.
 pub fn requires_transactions(fault: Fault) -> bool {
-    BREAKS_ATOMICITY.contains(&fault)
+    BREAKS_ATOMICITY.contains(&fault) || NEEDS_HAZARD.contains(&fault)
 }
 
 /// Returns whether a run with this plan can detect a fault. For example, some faults need membership changes or
@@ -154,6 +173,7 @@ pub fn can_detect(fault: Fault, plan: &Plan) -> bool {
         // The height must still be undecided when the node restarts.
         Fault::SentBeforeDurable => plan.kinds.contains(&Kind::Nodes) && plan.write_us > 10_000,
         Fault::ReadsAskFew => plan.kinds.contains(&Kind::Eclipse),
+        _ if NEEDS_HAZARD.contains(&fault) => plan.stages_hazards(),
         _ => exploited_by(fault)
             .is_none_or(|misbehaviour| plan.bft.as_ref().is_some_and(|it| it.has_misbehaviour(misbehaviour))),
     }

@@ -225,6 +225,9 @@ impl Run {
         if !self.has_formed() && !self.is_violated() {
             cluster.report_violation("LIVE", "the cluster did not form".into());
         }
+        if cluster.plan.stages_hazards() && !self.is_violated() {
+            self.stage_hazards()?;
+        }
         if self.is_violated() {
             return Ok(());
         }
@@ -319,6 +322,17 @@ impl Run {
         }
         idle_partitions::check_moves(cluster, self.seed)?;
         idle_partitions::check_failover(cluster)
+    }
+
+    fn stage_hazards(&self) -> Result<(), Panicked> {
+        let (cluster, world) = (&self.cluster, &self.cluster.world);
+        world.spawn(None, client::stage_hazards(cluster.clone(), self.clients.clone(), self.seed));
+        let is_over = || self.is_violated() || self.clients.are_hazards_staged.get();
+        world.run(CONVERGE_TIMEOUT_NS, &is_over)?;
+        if !is_over() {
+            cluster.report_violation("LIVE", "the staged transactions did not end".into());
+        }
+        Ok(())
     }
 
     /// Writes a key and returns how long that took. A timeout is a violation.

@@ -170,6 +170,9 @@ impl Shard {
     async fn run_thread(self: Rc<Self>, thread: Thread) {
         loop {
             Timer::after(Duration::from_nanos(self.cluster.work_ns())).await;
+            while thread == Thread::Apply && self.cluster.nodes[self.process.node].is_apply_stalled.get() {
+                Timer::after(Duration::from_millis(1)).await;
+            }
             let progress = self.shard().work(thread);
             match progress {
                 Ok(WorkOutcome::Idle) => break,

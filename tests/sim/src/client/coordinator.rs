@@ -112,7 +112,7 @@ impl Client {
         Some(sent.into_iter().map(|(sender, result)| (self.adopt_leader(&sender), result)).collect())
     }
 
-    async fn send_proposal(&mut self, proposal: Proposal) -> Result<Outcome, Failure> {
+    pub(super) async fn send_proposal(&mut self, proposal: Proposal) -> Result<Outcome, Failure> {
         if !self.open_session().await {
             return Err(Failure::NotApplied);
         }
@@ -129,7 +129,7 @@ impl Client {
     }
 
     /// Releases holds, but does not wait for longer than they take to expire.
-    async fn release(&mut self, id: TxnId, groups: Vec<GroupId>) {
+    pub(super) async fn release(&mut self, id: TxnId, groups: Vec<GroupId>) {
         let releasing: Vec<_> = groups
             .into_iter()
             .map(|group| {

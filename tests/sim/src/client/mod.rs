@@ -8,6 +8,7 @@ mod bank;
 mod coordinator;
 mod etcd;
 mod final_reads;
+mod hazards;
 mod known_lists;
 mod paused_gateway;
 mod probe;
@@ -19,6 +20,7 @@ mod txn;
 
 pub use etcd::write_etcd;
 pub use final_reads::read_all;
+pub use hazards::stage_hazards;
 pub use probe::probe;
 
 use crate::cluster::Cluster;
@@ -58,6 +60,8 @@ pub const PROBE_UNREACHABLE: usize = 97;
 const WRITER: usize = 96;
 /// The id of the client that reads from the isolated leader.
 const READER: usize = 95;
+/// The id of the client that stages the hazards of transactions.
+const STAGER: usize = 94;
 /// The first process number in the history for `WRITER` and `READER` clients.
 const TEMPORARY: u64 = 1_000;
 /// The id of the client that performs the final reads.
@@ -83,6 +87,8 @@ pub struct Clients {
     temporary: Cell<u64>,
     /// Whether the final reads have completed.
     pub final_reads_done: Cell<bool>,
+    /// Whether the hazards of transactions have been staged.
+    pub are_hazards_staged: Cell<bool>,
     /// Whether the bank was opened, or may have been.
     opened: Cell<bool>,
     lists: RefCell<KnownLists>,

@@ -133,7 +133,8 @@ async fn a_watch_is_closed_when_a_former_leader_that_served_it_is_rebuilt() {
     assert_eq!(error.code(), Some(ErrorCode::RevisionCompacted), "{error}");
 }
 
-/// TL-3: both correct replicas move away, and their replacements are copied from the divergent replica.
+/// TL-3: both correct replicas move away, and the first replacement is copied from the divergent replica. It must be
+/// repaired before it votes, or the two would outvote the remaining correct replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moves_do_not_give_a_divergent_replica_a_majority() {
     let testbed = spread(test_cluster_of(
@@ -147,20 +148,26 @@ async fn moves_do_not_give_a_divergent_replica_a_majority() {
     let leader = nodes.iter().find(|node| Some(&node.name) == first.leader.as_ref()).unwrap();
     let client = client_at(leader);
     run_ok(leader, &["partition", "move", "1", "--leader", &leader.name]);
+    // A seal that is still due for the new replicas would repair the leader before the moves.
+    run_ok(leader, &["tamperlock", "seal", "--limit", "1m"]);
     put_file(leader, "odd-outcome", "pair");
     let deadline = std::time::Instant::now() + TIMEOUT;
     while client.get("~odd-outcome").await.unwrap().is_none() {
         assert!(std::time::Instant::now() < deadline, "the leader did not diverge");
         client.put("k", vec![7; 100_000]).await.unwrap();
     }
-    // Write enough data that the start of the log is purged. A seal may heal the leader meanwhile.
+    // Write enough data that the start of the log is purged, so that a new replica needs a snapshot.
     for _ in 0..300 {
         client.put("k", vec![7; 100_000]).await.unwrap();
     }
+    assert!(client.get("~odd-outcome").await.unwrap().is_some(), "the leader was repaired before the moves");
     let followers = first.voters.iter().filter(|name| **name != leader.name);
-    for (from, to) in followers.zip(nodes.iter().filter(|node| !first.voters.contains(&node.name))) {
+    let newcomers: Vec<_> = nodes.iter().filter(|node| !first.voters.contains(&node.name)).collect();
+    for (from, to) in followers.zip(&newcomers) {
         run_ok(leader, &["partition", "move", "1", "--from", from, "--to", &to.name]);
         await_partitions(leader, "moved", |all| are_fully_replicated(all) && !all[0].voters.contains(from)).await;
+        let is_outvoted = std::fs::read_to_string(&newcomers[0].log).unwrap().contains("goes into quarantine");
+        assert!(is_outvoted, "the first replacement was not a copy of the divergent replica, or was not outvoted");
     }
     assert_eq!(client.get("~odd-outcome").await.unwrap(), None);
 }

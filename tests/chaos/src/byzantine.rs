@@ -1,4 +1,4 @@
-//! Byzantine nodes for BFT mode. The last two nodes misbehave in a way that the seed selects, while faults can hit any
+//! Byzantine nodes for BFT mode. The last nodes misbehave in a way that the seed selects, while faults can hit any
 //! node. Clients use only the honest nodes.
 
 use crate::checks::Finding;
@@ -15,8 +15,11 @@ pub const BEHAVIOURS: [&str; 12] = [
 pub const FILE: &str = "liar";
 /// The key that Byzantine nodes write while impersonating other nodes.
 pub const FORGED_KEY: &str = "invented";
-/// The number of Byzantine nodes.
-pub(crate) const COUNT: usize = 2;
+
+/// Returns the number of Byzantine nodes, which is the most that a cluster of this size tolerates.
+pub(crate) fn count(nodes: usize) -> usize {
+    (nodes - 1) / 3
+}
 
 /// Returns whether a fault applies to BFT mode. The excluded faults rely on operator procedures for Raft mode.
 pub(crate) fn supports(fault: &Fault) -> bool {
@@ -68,7 +71,8 @@ pub(crate) async fn check_no_forged_writes(cluster: &TestCluster) -> Vec<Finding
     for at in (0..cluster.count()).filter(|_| cluster.is_bft) {
         let page = cluster.get_json_for_check(at, &format!("/v1/kv?prefix={FORGED_KEY}&consistency=stale")).await;
         if page.is_none() && at < cluster.honest() {
-            findings.push(Finding::new("LIVE-4", format!("node{} does not serve reads after healing", at + 1)));
+            findings
+                .push(Finding::new("LIVE-4", format!("a read failed after healing: {}", cluster.last_response(at))));
         } else if page.is_some_and(|page| !page["items"][0].is_null()) {
             findings.push(Finding::new("BFT-10", format!("node{} has the forged key '{FORGED_KEY}'", at + 1)));
         }

@@ -6,7 +6,7 @@ use crate::cluster::{BackgroundTasks, Setup, TestCluster};
 use crate::contents::RetainedKeys;
 use crate::fault::parse_list;
 use crate::partitions;
-use crate::results::{append, read};
+use crate::results::{RoundResult, append, read};
 use crate::round::{Plan, Round, recheck_retained, run};
 use crate::workload::PlantedFault;
 use clap::ValueEnum;
@@ -40,10 +40,10 @@ pub struct Args {
     #[arg(long)]
     pub rounds: Option<u64>,
     /// Number of nodes.
-    #[arg(long, default_value_t = 3, default_value_if("bft", "true", "7"), default_value_if("partitions", "true", "4"), value_parser = clap::value_parser!(u8).range(1..=9))]
+    #[arg(long, default_value_t = 3, default_value_if("bft", "true", "7"), default_value_if("partitions", "true", "4"), value_parser = clap::value_parser!(u8).range(1..=10))]
     pub nodes: u8,
-    /// Run in BFT mode, with seven nodes unless `--nodes` specifies more. The last two are Byzantine, with a different
-    /// behaviour in each round.
+    /// Run in BFT mode, with seven nodes unless `--nodes` specifies more. The last two of seven, or three of ten,
+    /// are Byzantine, with a different behaviour in each round.
     #[arg(long)]
     pub bft: bool,
     /// Split and move partitions with three replicas each. Uses four nodes unless `--nodes` is given.
@@ -58,12 +58,23 @@ pub struct Args {
     /// Form each cluster with this release, and upgrade it during its first round.
     #[arg(long, value_name = "VERSION")]
     pub upgrade_from: Option<Release>,
-    /// Start a new cluster every five rounds, and let the seed choose its size, features and initial release.
+    /// Number of gateway workers and storage shards on each node. With 0, two nodes have four and the others one.
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=8))]
+    pub threads: u8,
+    /// Put the nodes in three zones.
+    #[arg(long, conflicts_with = "bft")]
+    pub zones: bool,
+    /// Make the nodes' wall clocks differ by up to 400 ms.
+    #[arg(long)]
+    pub skewed_clocks: bool,
+    /// Start each cluster with this many megabytes of data, and an eighth as much history. With `--mixed`, this applies
+    /// to every third cluster.
+    #[arg(long, value_name = "MB", default_value_t = 0)]
+    pub fill_mb: u32,
+    /// Start a new cluster every five rounds, and let the seed choose its mode, size, features and initial release.
     #[arg(long, conflicts_with_all = ["nodes", "partitions", "etcd", "protection", "upgrade_from"])]
+    #[arg(conflicts_with_all = ["threads", "zones", "skewed_clocks"])]
     pub mixed: bool,
-    /// Allow write pauses to exceed their limits by this time, because other work shares the machine.
-    #[arg(long, default_value_t = 0)]
-    pub pause_allowance_ms: u64,
     /// The commit to record in the results. By default, it is the one that is checked out.
     #[arg(long)]
     pub commit: Option<String>,
@@ -76,7 +87,8 @@ pub struct Args {
     /// Maximum number of operations per second.
     #[arg(long, default_value_t = 1200)]
     pub rate: u32,
-    /// Number of clients per node. Above four, the number of objects grows in proportion.
+    /// Number of clients per node. Above four, the number of objects grows in proportion, and the further clients
+    /// avoid their node while it fails.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..))]
     pub clients: u8,
     /// Directory for data and logs.
@@ -149,7 +161,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
     if !disks {
         println!("skipping disk faults: they require root, mkfs.ext4, mount and fsfreeze");
     }
-    let mut setup = Setup {
+    let given = Setup {
         server: server.to_owned(),
         dir: dir.join("running"),
         nodes: args.nodes,
@@ -160,7 +172,12 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         uses_etcd: args.etcd,
         protection: Protection::Open,
         upgrades_from: args.upgrade_from,
+        threads: args.threads,
+        has_zones: args.zones,
+        has_skewed_clocks: args.skewed_clocks,
+        fill_mb: args.fill_mb,
     };
+    let mut setup = given.clone();
     let mut seed = args.seed;
     if let (true, Some(path)) = (args.resume, &args.results)
         && path.exists()
@@ -173,40 +190,56 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
     let mut failed_seeds = Vec::new();
     let failure_dir = |seed: u64| dir.join(format!("failed-{seed}-{}", std::process::id()));
     for rounds_left in (0..args.rounds.unwrap_or(u64::MAX)).rev() {
-        if Instant::now() >= deadline {
+        let started = Instant::now();
+        // A running cluster still gets its last round, which has further checks.
+        if started >= deadline && running.is_none() {
             break;
         }
+        let record = |line: &mut RoundResult| {
+            (line.commit, line.elapsed_s) = (commit.clone(), started.elapsed().as_secs());
+            args.results.as_ref().map_or(Ok(()), |path| append(path, line)).map_err(to_text)
+        };
+        let abort = |cluster: &TestCluster, reason: String| {
+            let (nodes, features) = (cluster.count(), cluster.feature_names());
+            let mut line = RoundResult { seed, nodes, features, ..RoundResult::default() };
+            line.set_findings(&[Finding::runner(&reason)]);
+            match record(&mut line).and_then(|()| stop_and_save(cluster, &failure_dir(seed), Vec::new())) {
+                Ok(()) => format!("{reason}\nsaved in {}", failure_dir(seed).display()),
+                Err(error) => format!("{reason}\nnot saved: {error}"),
+            }
+        };
         let mut session = match running.take() {
             Some(session) => session,
             None => {
                 let chosen = *Random::new(seed).fork("protection", 0).pick(Protection::value_variants());
                 setup.protection = args.protection.unwrap_or(chosen);
                 if args.mixed {
-                    setup.choose_features(seed);
+                    setup = given.with_features_of(seed);
                 }
                 println!("starting a new cluster with {}", setup.options());
                 let (cluster, tasks) = TestCluster::spawn(&setup)?;
-                cluster.await_ready().await.map_err(|reason| abort(&cluster, &reason, &failure_dir(seed)))?;
+                cluster.await_ready().await.map_err(|reason| abort(&cluster, reason))?;
+                println!("the cluster is ready after {:.0?}", started.elapsed());
                 Session { cluster, cursors: LogCursors::default(), first_seed: seed, retained: None, _tasks: tasks }
             }
         };
+        let load = Duration::from_secs(args.load_s);
+        let is_last = rounds_left == 0
+            || Instant::now() + load >= deadline
+            || (args.mixed || args.partitions) && seed.is_multiple_of(partitions::ROUNDS);
         let plan = Plan {
             seed,
-            load: Duration::from_secs(args.load_s),
+            load,
             rate: args.rate,
             clients: args.clients,
             faults: faults.clone(),
             planted_fault: args.plant,
             keep_keys: session.retained.is_none(),
-            pause_allowance_ms: args.pause_allowance_ms,
+            restores: is_last,
             min_writes: 0,
         };
-        let round = run(&session.cluster, &plan, &mut session.cursors).await;
-        let mut round = round.map_err(|reason| abort(&session.cluster, &reason, &failure_dir(seed)))?;
-        round.line.commit.clone_from(&commit);
-        let is_last = rounds_left == 0
-            || Instant::now() >= deadline
-            || (args.mixed || args.partitions) && seed.is_multiple_of(partitions::ROUNDS);
+        let round = Box::pin(run(&session.cluster, &plan, &mut session.cursors)).await;
+        let mut round = round.map_err(|reason| abort(&session.cluster, reason))?;
         if let Some((retained, rounds)) = &mut session.retained {
             *rounds += 1;
             if (is_last || *rounds >= RECHECK_AFTER) && round.findings.is_empty() {
@@ -217,9 +250,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         if let Some(retained) = round.retained.take() {
             session.retained = Some((retained, 0));
         }
-        if let Some(path) = &args.results {
-            append(path, &round.line).map_err(to_text)?;
-        }
+        record(&mut round.line)?;
         println!("{}", summary_line(&round));
         if args.keep {
             save(&round, &dir.join(format!("kept-{seed}"))).map_err(to_text)?;
@@ -232,7 +263,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         } else {
             let saved = failure_dir(seed);
             save(&round, &saved).map_err(to_text)?;
-            stop_and_save(&session.cluster, &saved)?;
+            stop_and_save(&session.cluster, &saved, std::mem::take(&mut round.responses))?;
             let text = failure_report(&round, args, &setup, session.first_seed, &saved);
             println!("{text}");
             failed_seeds.push(seed);
@@ -242,25 +273,17 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         }
         seed += 1;
     }
-    if let Some(session) = running {
-        session.cluster.stop()?;
-    }
     if failed_seeds.is_empty() { Ok(()) } else { Err(format!("guarantees were violated with seeds {failed_seeds:?}")) }
 }
 
-/// Saves a cluster on which a round could not run, and returns the error message.
-fn abort(cluster: &TestCluster, reason: &str, to: &Path) -> String {
-    match stop_and_save(cluster, to) {
-        Ok(()) => format!("{reason}\nsaved in {}", to.display()),
-        Err(error) => format!("{reason}\nnot saved: {error}"),
-    }
-}
-
-/// Stops the nodes and copies their files, which the next cluster would delete.
+/// Stops the nodes and copies their files, which the next cluster would delete. Also saves the failed responses.
 #[allow(clippy::print_stdout, reason = "the runner prints its results")]
-fn stop_and_save(cluster: &TestCluster, to: &Path) -> Result<(), String> {
+fn stop_and_save(cluster: &TestCluster, to: &Path, mut responses: Vec<String>) -> Result<(), String> {
     cluster.stop().unwrap_or_else(|reason| println!("{reason}"));
-    copy_dir(&cluster.dir, &to.join("nodes")).map_err(|error| error.to_string())
+    responses.extend(cluster.take_responses());
+    copy_dir(&cluster.dir, &to.join("nodes"))
+        .and_then(|()| std::fs::write(to.join("responses.txt"), responses.join("\n")))
+        .map_err(|error| error.to_string())
 }
 
 fn summary_line(round: &Round) -> String {
@@ -272,13 +295,17 @@ fn summary_line(round: &Round) -> String {
         .map(|byzantine_behaviour| format!("Byzantine behaviour {byzantine_behaviour}, "))
         .unwrap_or_default();
     format!(
-        "seed {}: {byzantine}{} {faults} faults, {:?}, worst gap {} ms, healed in {} ms, undecided {}: {}",
+        "seed {}: {byzantine}{} {faults} faults, {:?}, {} per second, {:?}, worst gap {} ms, healed in {} ms, \
+         undecided {}, took {} s: {}",
         line.seed,
         line.manner,
         line.ops,
+        line.rate(),
+        line.programs,
         worst.map_or("-".to_owned(), u64::to_string),
         line.heal_ms,
         line.undecided,
+        line.elapsed_s,
         if line.violations.is_empty() {
             "passed".to_owned()
         } else {

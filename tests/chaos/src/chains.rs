@@ -5,6 +5,7 @@ use crate::checks::{Finding, HEAL_TIMEOUT};
 use crate::cluster::TestCluster;
 use crate::fault::{self, Action};
 use crate::gaps::InjectedFault;
+use futures::future::try_join_all;
 use mareedb_testbed::http::json_u64;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -63,8 +64,8 @@ impl Heads {
     pub async fn check(&self, cluster: &TestCluster) -> Result<(), Finding> {
         for head @ Head { group, size, .. } in &self.0 {
             let path = format!("/v1/tamperlock/{group}/consistency?from={size}&to={size}");
-            for at in 0..cluster.count() {
-                let root = await_root(cluster, at, &path).await?;
+            let roots = try_join_all((0..cluster.count()).map(|at| await_root(cluster, at, &path))).await?;
+            for (at, root) in roots.into_iter().enumerate() {
                 if root != head.root {
                     let reason = format!("observed {head:?}, but node{} has root {root} at that size", at + 1);
                     return Err(Finding::new("TL-1", reason));
@@ -84,7 +85,7 @@ async fn await_root(cluster: &TestCluster, at: usize, path: &str) -> Result<Stri
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let reason = format!("node{} did not respond to {path} after the cluster was healed", at + 1);
+    let reason = format!("no proof after the cluster was healed: {}", cluster.last_response(at));
     Err(Finding::new("LIVE-4", reason))
 }
 

@@ -7,23 +7,38 @@ use mareedb_history::Random;
 use mareedb_testbed::release::Release;
 use mareedb_testbed::tls::Protection;
 
+/// One in this many clusters is filled, and one in this many runs in BFT mode. They take turns, as the releases do,
+/// because a campaign has too few clusters to leave these features to chance.
+const FILLED_EVERY: u64 = 3;
+const BFT_EVERY: u64 = 7;
+
 impl Setup {
     /// Chooses the features for `--mixed`. The seeds of all rounds of one cluster choose the same ones.
-    pub(crate) fn choose_features(&mut self, seed: u64) {
-        let mut random = Random::new(seed.div_ceil(ROUNDS)).fork("features", 0);
-        let releases = Release::all().filter(|release| !(self.is_bft && release.is_first()));
+    pub(crate) fn with_features_of(&self, seed: u64) -> Setup {
+        let (number, mut setup) = (seed.div_ceil(ROUNDS), self.clone());
+        let mut random = Random::new(number).fork("features", 0);
+        setup.is_bft |= number % BFT_EVERY == BFT_EVERY - 2;
+        setup.fill_mb = if number.is_multiple_of(FILLED_EVERY) { self.fill_mb } else { 0 };
+        setup.threads = *random.pick(&[0, 1, 2, 4]);
+        setup.has_skewed_clocks = random.percent(50);
+        let releases = Release::all().filter(|release| !(setup.is_bft && release.is_first()));
         let origins: Vec<_> = std::iter::once(None).chain(releases.map(Some)).collect();
-        if self.is_bft {
-            self.protection = *random.pick(&[Protection::Open, Protection::Tls]);
-            self.upgrades_from = *random.pick(&origins);
-            return;
+        // The origin shifts after each cycle of filled clusters, so that every origin is filled at some time.
+        let turn = number + number / (FILLED_EVERY * origins.len() as u64);
+        let origin = usize::try_from(turn % origins.len() as u64).expect("the index fits in usize");
+        setup.upgrades_from = origins[origin];
+        if setup.is_bft {
+            setup.nodes = 7;
+            setup.protection = *random.pick(&[Protection::Open, Protection::Tls]);
+            return setup;
         }
-        self.protection = *random.pick(Protection::value_variants());
-        self.upgrades_from = *random.pick(&origins);
-        self.has_partitions = random.percent(50);
-        self.uses_etcd = random.percent(50);
+        setup.protection = *random.pick(Protection::value_variants());
+        setup.has_partitions = random.percent(50);
+        setup.uses_etcd = random.percent(50);
+        setup.has_zones = random.percent(50);
         // A replica can move only if some node does not have one.
-        self.nodes = *random.pick(if self.has_partitions { &[4, 4, 4, 5] } else { &[3, 3, 4, 5] });
+        setup.nodes = *random.pick(if setup.has_partitions { &[4, 4, 4, 5] } else { &[3, 3, 4, 5] });
+        setup
     }
 
     /// Returns the names of the features that a round exercises. An upgrade round has only those of the old release.
@@ -36,16 +51,29 @@ impl Setup {
             ("etcd", self.uses_etcd && has_groups),
             ("tls", has_tls),
             ("users", has_tls && self.has_users()),
+            ("zones", self.has_zones && !is_upgrading),
+            ("skewed-clocks", self.has_skewed_clocks && !is_upgrading),
+            ("filled", self.fill_mb > 0),
         ];
         let stage = if is_upgrading { "upgrading" } else { "upgraded" };
         let upgrade = self.upgrades_from.map(|release| format!("{stage}-{release}"));
-        features.into_iter().filter(|(_, is_used)| *is_used).map(|(name, _)| name.to_owned()).chain(upgrade).collect()
+        let threads = (self.threads > 0).then(|| format!("threads-{}", self.threads));
+        let used = features.into_iter().filter(|(_, is_used)| *is_used).map(|(name, _)| name.to_owned());
+        used.chain(threads).chain(upgrade).collect()
     }
 
     /// Returns the options that select these features.
     pub(crate) fn options(&self) -> String {
-        let mut text = format!("--nodes {} --protection {:?}", self.nodes, self.protection).to_lowercase();
-        let flags = [(" --bft", self.is_bft), (" --partitions", self.has_partitions), (" --etcd", self.uses_etcd)];
+        let Setup { nodes, threads, fill_mb, protection, .. } = self;
+        let mut text = format!("--nodes {nodes} --threads {threads} --fill-mb {fill_mb} --protection {protection:?}")
+            .to_lowercase();
+        let flags = [
+            (" --bft", self.is_bft),
+            (" --partitions", self.has_partitions),
+            (" --etcd", self.uses_etcd),
+            (" --zones", self.has_zones),
+            (" --skewed-clocks", self.has_skewed_clocks),
+        ];
         text.extend(flags.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)));
         text.extend(self.upgrades_from.map(|release| format!(" --upgrade-from {release}")));
         text
@@ -72,33 +100,29 @@ mod tests {
     use std::collections::BTreeSet;
     use std::path::PathBuf;
 
+    fn plain() -> Setup {
+        Setup::new(PathBuf::new(), PathBuf::new())
+    }
+
     fn chosen(seed: u64) -> Setup {
-        let mut setup = Setup {
-            server: PathBuf::new(),
-            dir: PathBuf::new(),
-            nodes: 3,
-            network: false,
-            disks: false,
-            is_bft: false,
-            has_partitions: false,
-            uses_etcd: false,
-            protection: Protection::Open,
-            upgrades_from: None,
-        };
-        setup.choose_features(seed);
-        setup
+        Setup { fill_mb: 1000, ..plain() }.with_features_of(seed)
     }
 
     #[test]
     fn the_seeds_choose_every_combination_of_features() {
-        let combinations: BTreeSet<_> = (1..=5_000).map(|seed| chosen(seed).feature_names(false)).collect();
-        assert_eq!(combinations.len(), (Release::all().count() + 1) * 3 * 2 * 2);
+        let all = (1..=40_000).map(|cluster| chosen(cluster * ROUNDS));
+        let (bft, raft): (BTreeSet<_>, BTreeSet<_>) =
+            all.map(|setup| setup.feature_names(false)).partition(|names| names.iter().any(|name| name == "bft"));
+        // Threads, clocks and data vary in both modes.
+        let (releases, common) = (Release::all().count(), 4 * 2 * 2);
+        assert_eq!((raft.len(), bft.len()), ((releases + 1) * 3 * 2 * 2 * 2 * common, releases * 2 * common));
         assert!((2..=ROUNDS).all(|seed| chosen(seed).options() == chosen(1).options()));
+        assert_eq!((1..=6 * ROUNDS).filter(|seed| chosen(*seed).fill_mb > 0).count() as u64, 2 * ROUNDS);
     }
 
     #[test]
     fn an_upgrade_round_counts_only_the_features_of_the_old_release() {
-        let all = Setup { has_partitions: true, uses_etcd: true, protection: Protection::Users, ..chosen(1) };
+        let all = Setup { has_partitions: true, uses_etcd: true, protection: Protection::Users, ..plain() };
         let from = |version: &str| Setup { upgrades_from: version.parse().ok(), ..all.clone() };
         assert_eq!(from("0.1.0").feature_names(true), ["upgrading-0.1.0"]);
         assert_eq!(from("0.2.0").feature_names(true), ["tls", "users", "upgrading-0.2.0"]);

@@ -72,6 +72,11 @@ impl AckLog {
         self.writes.send_modify(|writes| *writes += 1);
     }
 
+    /// Returns whether a node has acknowledged a write after the given time.
+    pub(crate) fn has_write_after(&self, node: usize, at_ms: u64) -> bool {
+        self.lock_node(node).last().is_some_and(|last| *last > at_ms)
+    }
+
     /// Waits until at least `count` writes have been acknowledged.
     pub(crate) async fn wait_for_writes(&self, count: u64) {
         self.writes.subscribe().wait_for(|writes| *writes >= count).await.expect("the log owns the sender");

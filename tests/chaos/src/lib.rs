@@ -9,6 +9,7 @@
 //!
 //! Invariant: only processes that a [`cluster::TestCluster`] has started are signalled, and none outlives it.
 
+mod bulk;
 pub mod campaign;
 pub mod chains;
 pub mod client;

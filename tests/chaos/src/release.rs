@@ -20,7 +20,7 @@ pub(crate) fn install_release(node: &mut Node, release: Release) -> io::Result<(
             is_etcd = line == "[etcd]";
         }
         let is_unknown = match line.split(' ').next() {
-            Some("memory_bytes") => release.level < SCALE_LEVEL,
+            Some("memory_bytes" | "gateway_workers" | "shards" | "zone") => release.level < SCALE_LEVEL,
             _ if release.has_partitions_and_etcd() => false,
             Some("placement" | "heal_after_ms") => true,
             Some("io" | "sandbox_reads") => release.is_first(),

@@ -13,8 +13,12 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 
+/// The number of violations, and the characters of each, that a result keeps.
+const EVIDENCE_MAX: usize = 10;
+const EVIDENCE_CHARS_MAX: usize = 2000;
+
 /// The result of a round, stored as one line of the results file. See docs/internals/chaos.md.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoundResult {
     /// Seed of the round.
     pub seed: u64,
@@ -30,6 +34,9 @@ pub struct RoundResult {
     pub manner: String,
     /// Duration of the load, in seconds.
     pub load_s: u64,
+    /// Duration of the whole round in seconds, with its checks and the start of a new cluster.
+    #[serde(default)]
+    pub elapsed_s: u64,
     /// Number of clients per node.
     #[serde(default = "default_clients")]
     pub clients: u8,
@@ -39,8 +46,7 @@ pub struct RoundResult {
     pub ops: BTreeMap<String, u64>,
     /// Number of operations that were checked.
     pub checked: u64,
-    /// Number of items checked for the [programs](crate::programs): `events`, `locks` (lock acquisitions and key
-    /// expirations), `backups` (during the faults), `final-backups` (after healing) and `watched-transfers`.
+    /// Number of other items by kind, such as `events`, `backups` and `restores`. See docs/internals/chaos.md.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub programs: BTreeMap<String, u64>,
     /// Number of objects for which a checker was inconclusive.
@@ -54,6 +60,9 @@ pub struct RoundResult {
     pub ends: BTreeMap<String, u64>,
     /// The ids of the violated guarantees.
     pub violations: Vec<String>,
+    /// The first violations, with the responses that show them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub evidence: Vec<String>,
 }
 
 /// Returns the client count for results that were written without that field.
@@ -76,20 +85,11 @@ impl RoundResult {
         RoundResult {
             seed: plan.seed,
             nodes,
-            commit: String::new(),
-            features: Vec::new(),
             manner: manner.to_owned(),
             load_s: plan.load.as_secs(),
             clients: plan.clients,
             faults,
-            ops: BTreeMap::new(),
-            checked: 0,
-            programs: BTreeMap::new(),
-            undecided: 0,
-            gaps_ms: BTreeMap::new(),
-            heal_ms: 0,
-            ends: BTreeMap::new(),
-            violations: Vec::new(),
+            ..RoundResult::default()
         }
     }
 
@@ -109,11 +109,22 @@ impl RoundResult {
     }
 
     /// Adds the results of the checks.
-    pub fn add_reports(&mut self, reports: &[Report], heal_ms: u64, findings: &[Finding]) {
+    pub fn add_reports(&mut self, reports: &[Report], heal_ms: u64) {
         // Summing the reports would overcount, because several checkers can check the same operation.
         self.checked = self.ops.values().sum();
         self.undecided = reports.iter().map(|report| report.undecided_total).sum();
         self.heal_ms = heal_ms;
+    }
+
+    /// Returns the number of checked operations per second of load.
+    pub fn rate(&self) -> u64 {
+        self.checked / self.load_s.max(1)
+    }
+
+    /// Records the round's violations.
+    pub fn set_findings(&mut self, findings: &[Finding]) {
+        let text = |it: &Finding| format!("{}: {:.EVIDENCE_CHARS_MAX$}", it.invariant, it.evidence);
+        self.evidence = findings.iter().take(EVIDENCE_MAX).map(text).collect();
         self.violations = findings.iter().map(|finding| finding.invariant.clone()).collect();
         self.violations.sort_unstable();
         self.violations.dedup();
@@ -159,10 +170,11 @@ pub fn summary(lines: &[RoundResult]) -> String {
     let undecided: u64 = lines.iter().map(|line| line.undecided).sum();
     let _ = writeln!(
         text,
-        "{} rounds, {:.2} hours under load, {faults} faults, {ops} operations checked, {undecided} objects \
-         undecided, {} rounds with a violation.\n",
+        "{} rounds, {:.2} hours under load, {faults} faults, {ops} operations checked ({} per second), \
+         {undecided} objects undecided, {} rounds with a violation.\n",
         lines.len(),
         load_s as f64 / 3600.0,
+        ops / load_s.max(1),
         violated.count()
     );
     text.push_str(
@@ -240,6 +252,7 @@ mod tests {
             heal_ms: 12,
             ends: BTreeMap::from([("storaged 76".into(), 2)]),
             violations: violations.iter().map(|v| (*v).to_owned()).collect(),
+            ..RoundResult::default()
         }
     }
 
@@ -257,12 +270,20 @@ mod tests {
     }
 
     #[test]
+    fn a_result_keeps_the_responses_that_failed_it() {
+        let mut result = line(1, &[], &[]);
+        result.set_findings(&vec![Finding::new("LIVE-4", "503 NOT_READY ".repeat(1000)); 20]);
+        assert_eq!((result.violations.len(), result.evidence.len()), (1, EVIDENCE_MAX));
+        assert!(result.evidence[0].starts_with("LIVE-4: 503 NOT_READY") && result.evidence[0].len() < 2100);
+    }
+
+    #[test]
     fn the_table_has_a_row_for_each_fault() {
         let gaps: Vec<u64> = (1..=100).collect();
         let text = summary(&[line(1, &gaps, &[]), line(2, &[200], &["DET-1"])]);
         assert!(text.contains("| `node-kill` | 103 | 101 | 51 | 100 | 200 | 2500 | 0 | 2 | 1 |"), "{text}");
         assert!(text.contains("2 rounds, 0.02 hours"), "{text}");
-        assert!(text.contains("2010 operations checked"), "{text}");
+        assert!(text.contains("2010 operations checked (27 per second)"), "{text}");
         assert!(text.contains("storaged 76: 4."), "{text}");
     }
 }

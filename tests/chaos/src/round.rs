@@ -1,26 +1,28 @@
 //! Runs one round: injects faults under client load, then heals the cluster and runs all checks.
 
-use crate::byzantine;
 use crate::chains::Heads;
 use crate::checks::{self, Finding, LogCursors};
-use crate::client::{Api, Client, Reply, Request, Step, Target};
+use crate::client::{Api, Client, Reply, Request, Step};
 use crate::cluster::TestCluster;
 use crate::contents::{self, RetainedKeys};
 use crate::fault::{Fault, Requirement};
 use crate::gaps::{AckLog, InjectedFault};
 use crate::inject::{self, rolling_upgrade};
-use crate::programs::Programs;
+use crate::programs::{Checked, Programs};
 use crate::results::RoundResult;
 use crate::schedule::Schedule;
-use crate::workload::{PlantedFault, Workload, open_bank, read_all, run_client};
+use crate::workload::{DEFAULT_CLIENTS, PlantedFault, Workload, open_bank, read_all, run_client};
+use crate::{bulk, byzantine};
+use futures::future::join_all;
 use mareedb_history::Random;
 use mareedb_history::{Consistency, History, Outcome, Recorder};
 use mareedb_testbed::release::Release;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 const DELETE_BATCH: usize = 100;
+/// Number of clients that read the objects after healing.
+const FINAL_READERS: usize = 16;
 
 /// Parameters of a round.
 #[derive(Clone, Debug)]
@@ -42,8 +44,8 @@ pub struct Plan {
     pub planted_fault: PlantedFault,
     /// Whether the keys are retained, to be checked again after later rounds.
     pub keep_keys: bool,
-    /// Time in ms by which a write pause may exceed its limit, because other work shares the machine.
-    pub pause_allowance_ms: u64,
+    /// Whether a backup is restored into a new cluster. A filled cluster takes backups only in such a round.
+    pub restores: bool,
 }
 
 /// A completed round.
@@ -58,6 +60,8 @@ pub struct Round {
     pub history: History,
     /// The violations.
     pub findings: Vec<Finding>,
+    /// The failed responses to the runner's own requests, and to backups and watches.
+    pub responses: Vec<String>,
     /// The retained keys, if [`Plan::keep_keys`] was set.
     pub retained: Option<RetainedKeys>,
 }
@@ -66,8 +70,8 @@ impl Round {
     /// Adds a violation that was found after the round.
     pub fn add_finding(&mut self, finding: Option<Finding>) {
         if let Some(finding) = finding {
-            self.line.violations.push(finding.invariant.clone());
             self.findings.push(finding);
+            self.line.set_findings(&self.findings);
         }
     }
 }
@@ -96,6 +100,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
                 .map_err(|error| error.to_string())?;
         }
     }
+    (0..cluster.count()).for_each(|at| inject::reset_clock(cluster, at));
     let recorder = Recorder::in_memory();
     let label = format!("s{}", plan.seed);
     let workload = Workload::new(
@@ -115,19 +120,18 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     }
     let mut programs = match old_release {
         Some(release) if release.is_first() => None,
-        _ => Some(Programs::start(cluster, &label).await?),
+        _ => Some(Programs::start(cluster, &label, plan).await?),
     };
     // The watches must see the opening, and it must not use up the time of the load and its faults.
     if cluster.has_partitions {
-        let api = if cluster.has_etcd_clients() { Api::Etcd } else { Api::Rest };
-        let client = readers(cluster, &label, api).swap_remove(0);
+        let client = readers(cluster, cluster.api()).swap_remove(0);
         if let Err(reason) = open_bank(workload.clone(), client, Random::new(plan.seed), checks::HEAL_TIMEOUT).await {
             cluster.report_violation("LIVE-4", reason);
         }
     }
     let acks = Arc::new(AckLog::new(cluster.honest()));
     *cluster.load_ends_at.lock() = acks.started() + plan.load;
-    let targets = Arc::new(targets(cluster)[..cluster.honest()].to_vec());
+    let targets = Arc::new(cluster.targets()[..cluster.honest()].to_vec());
     let root = Random::new(plan.seed);
     let new_client = |number: usize| {
         let api = if cluster.has_etcd_clients() {
@@ -147,7 +151,10 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     let clients_running: Vec<_> = (0..clients)
         .map(|number| {
             let random = root.fork("client", number as u64);
-            tokio::spawn(run_client(workload.clone(), new_client(number), random, per_s))
+            // The first clients of each node stay with it, and so measure its write pauses.
+            let stays = ((number / cluster.honest()) as u64) < DEFAULT_CLIENTS;
+            let client = if stays { new_client(number) } else { new_client(number).roaming() };
+            tokio::spawn(run_client(workload.clone(), client, random, per_s))
         })
         .collect();
     let injecting: Vec<_> = schedule
@@ -185,31 +192,33 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     }
     let mut findings = Vec::new();
     let mut retained = None;
-    let mut program_counts = std::collections::BTreeMap::new();
+    let mut checked = Checked::default();
     let healed = checks::await_recovery(cluster, &label).await;
-    let random = root.fork("client", clients as u64);
     if healed.is_ok() {
-        let api = if cluster.has_etcd_clients() { Api::Etcd } else { Api::Rest };
+        let api = cluster.api();
         if cluster.has_etcd_clients() {
-            findings.extend(checks::await_writes(&mut readers(cluster, &label, api), &label).await.err());
+            findings.extend(checks::await_writes(&mut readers(cluster, api), &label).await.err());
         }
-        let unread = read_all(workload, new_client(clients), random, checks::HEAL_TIMEOUT).await;
-        findings.extend(unread.into_iter().map(|message| {
-            let reason = format!("cannot read {message} after the cluster was healed");
-            Finding::new("LIVE-4", reason)
-        }));
+        let reads = (clients..clients + FINAL_READERS).map(|number| {
+            read_all(workload.clone(), new_client(number), root.fork("client", number as u64), checks::HEAL_TIMEOUT)
+        });
+        let unread = join_all(reads).await.into_iter().filter_map(Result::err);
+        findings.extend(unread.map(|it| Finding::new("LIVE-4", format!("cannot read after healing: {it}"))));
         let is_tampered =
             injected_faults.iter().any(|fault| fault.kind == "odd-outcome" || fault.kind == "tree-edited");
         if let Some(programs) = programs {
-            let found;
-            (found, program_counts) = programs.check(is_tampered).await;
-            findings.extend(found);
+            checked = Box::pin(programs.check(cluster, is_tampered)).await;
+            findings.append(&mut checked.findings);
         }
         findings.extend(heads.check(cluster).await.err());
         findings.extend(checks::check_leaders(cluster).await);
         findings.extend(byzantine::check_no_forged_writes(cluster).await);
-        match contents::check_equal(cluster, &mut readers(cluster, &label, api), &label).await {
+        match contents::check_equal(cluster, &mut readers(cluster, api), &label).await {
             Ok(keys) => retained = Some(keys),
+            Err(finding) => findings.push(finding),
+        }
+        match bulk::check_sample(cluster, plan.seed).await {
+            Ok(keys) => checked.counts.extend([("initial-keys".to_owned(), keys)]),
             Err(finding) => findings.push(finding),
         }
     }
@@ -231,11 +240,12 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     findings.extend(malformed.into_iter().map(|message| Finding::new("ANSWER", message)));
     let history = recorder.take().map_err(|error| error.to_string())?;
     // Use a blocking thread, so that the cluster's background tasks keep running.
-    let (copy, has_partitions) = (history.clone(), cluster.has_partitions && !cluster.has_etcd_clients());
-    let has_old_release = old_release.is_some();
-    let reports = tokio::task::spawn_blocking(move || checks::check_history(&copy, has_partitions, has_old_release))
-        .await
-        .map_err(|error| error.to_string())?;
+    let (has_partitions, has_old_release) =
+        (cluster.has_partitions && !cluster.has_etcd_clients(), old_release.is_some());
+    let checking = tokio::task::spawn_blocking(move || {
+        (checks::check_history(&history, has_partitions, has_old_release), history)
+    });
+    let (reports, history) = checking.await.map_err(|error| error.to_string())?;
     findings.extend(checks::violations(&reports));
 
     let mut line = RoundResult::new(plan, cluster.count(), &schedule, &injected_faults);
@@ -243,8 +253,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     // The restarts of an upgrade overlap the faults, so no pause can be attributed to one fault.
     for (at, gap_ms) in acks.gaps(&injected_faults, end_ms).into_iter().filter(|_| old_release.is_none()) {
         line.add_gap(injected_faults[at].kind, gap_ms);
-        let gap_ms = gap_ms.saturating_sub(plan.pause_allowance_ms);
-        // With two Byzantine nodes, any further fault exceeds what the cluster tolerates, so pauses are expected.
+        // With Byzantine nodes, any further fault exceeds what the cluster tolerates, so pauses are expected.
         findings.extend(checks::check_gap(&injected_faults[at], gap_ms).filter(|_| byzantine_behaviour.is_none()));
     }
     for (_, daemon, code) in daemon_exits {
@@ -257,7 +266,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
             Outcome::Unknown(_) => "unknown",
         });
     }
-    line.programs = program_counts;
+    line.programs = checked.counts;
     if findings.is_empty() && !plan.keep_keys {
         delete_keys(new_client(clients), &label).await;
     }
@@ -265,29 +274,16 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         let completed = cluster.complete_upgrade().await;
         findings.extend(completed.err().map(|reason| Finding::new("LIVE-4", format!("after the upgrade: {reason}"))));
     }
-    line.add_reports(&reports, heal_ms, &findings);
-    Ok(Round { retained: retained.filter(|_| plan.keep_keys), line, schedule, byzantine_behaviour, history, findings })
-}
-
-fn targets(cluster: &TestCluster) -> Vec<Target> {
-    (0..cluster.count())
-        .map(|at| {
-            let node = cluster.node(at);
-            Target { rest: node.rest(), grpc: SocketAddr::from((node.host, mareedb_api::GRPC_PORT)), etcd: node.etcd() }
-        })
-        .collect()
+    line.add_reports(&reports, heal_ms);
+    line.set_findings(&findings);
+    let responses = [cluster.take_responses(), checked.responses].concat();
+    let retained = retained.filter(|_| plan.keep_keys);
+    Ok(Round { line, schedule, byzantine_behaviour, history, findings, responses, retained })
 }
 
 /// Creates one client per node, for reading from that node only.
-fn readers(cluster: &TestCluster, label: &str, api: Api) -> Vec<Client> {
-    let (targets, acks) = (Arc::new(targets(cluster)), Arc::new(AckLog::new(cluster.count())));
-    (0..cluster.count())
-        .map(|at| {
-            let (targets, acks) = (targets.clone(), acks.clone());
-            let random = Random::new(at as u64);
-            Client::new(at as u64, api, at, targets, acks, label.to_owned(), random)
-        })
-        .collect()
+fn readers(cluster: &TestCluster, api: Api) -> Vec<Client> {
+    Client::for_each_node(api, cluster.targets())
 }
 
 /// Checks the retained keys of an earlier round on every node, and then deletes them.
@@ -295,7 +291,7 @@ fn readers(cluster: &TestCluster, label: &str, api: Api) -> Vec<Client> {
 /// # Errors
 /// Returns a finding if the keys have changed.
 pub async fn recheck_retained(cluster: &TestCluster, retained: &RetainedKeys) -> Result<(), Finding> {
-    let mut clients = readers(cluster, &retained.label, retained.api);
+    let mut clients = readers(cluster, retained.api);
     contents::check_retained(cluster, &mut clients, retained).await?;
     delete_keys(clients.swap_remove(0), &retained.label).await;
     Ok(())
@@ -311,6 +307,6 @@ async fn delete_keys(mut client: Client, label: &str) {
         let steps = batch.iter().map(|item| Step::Delete(item.key.clone()));
         let request = Request::Txn(Vec::new(), steps.collect());
         // Leftover keys are harmless, because later rounds use different prefixes.
-        let _ = client.send(&request, true).await;
+        let _ = client.send(&request, false).await;
     }
 }

@@ -8,6 +8,10 @@ use serde::{Serialize, Serializer};
 
 /// Time of the first fault, which allows the clients to start first.
 const FIRST_MS: u64 = 300;
+/// A storm starts faults for this long in each [`STORM_PERIOD_MS`]. It soon leaves no quorum, so without the pauses its
+/// later faults would hit a cluster that serves no load.
+const STORM_MS: u64 = 8_000;
+const STORM_PERIOD_MS: u64 = 20_000;
 
 /// Selects the target node of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -94,7 +98,8 @@ impl Schedule {
                 }
             }
             at_ms = match manner {
-                Pattern::Storm => at_ms + pause_ms,
+                Pattern::Storm if (at_ms + pause_ms) % STORM_PERIOD_MS < STORM_MS => at_ms + pause_ms,
+                Pattern::Storm => (at_ms + pause_ms).next_multiple_of(STORM_PERIOD_MS),
                 Pattern::Alone | Pattern::Pairs => {
                     let second = injections.last().map_or(0, |last| last.at_ms + last.for_ms);
                     ends_ms.max(second) + pause_ms
@@ -172,6 +177,14 @@ mod tests {
         for pair in alone.injections.windows(2) {
             assert!(pair[0].at_ms + pair[0].for_ms + 500 < pair[1].at_ms);
         }
+    }
+
+    #[test]
+    fn a_long_storm_pauses_and_returns() {
+        let mut schedules = (0..50).map(|seed| Schedule::new(seed, 3, 60_000, &parse_list("kill").unwrap()));
+        let storm = schedules.find(|schedule| schedule.manner == Pattern::Storm).unwrap();
+        assert!(storm.injections.iter().all(|injection| injection.at_ms % STORM_PERIOD_MS < STORM_MS));
+        assert!(storm.injections.iter().any(|injection| injection.at_ms > 2 * STORM_PERIOD_MS));
     }
 
     #[test]

@@ -28,7 +28,7 @@ fn plan(seed: u64, faults: &str, planted_fault: PlantedFault) -> Plan {
         faults: parse_list(faults).expect("the fault names should be valid"),
         planted_fault,
         keep_keys: false,
-        pause_allowance_ms: 0,
+        restores: false,
     }
 }
 
@@ -46,21 +46,15 @@ async fn rounds_after(before: impl FnOnce(&TestCluster), plans: &[Plan]) -> Vec<
 async fn rounds_on(adjust: fn(Setup) -> Setup, before: impl FnOnce(&TestCluster), plans: &[Plan]) -> Vec<Round> {
     let dir = tempfile::tempdir().expect("the temporary directory should be created");
     let setup = Setup {
-        server: server_with_faults(),
-        dir: dir.path().join("nodes"),
-        nodes: 3,
         network: Network::is_available(),
         disks: Disk::is_available(dir.path()),
-        is_bft: false,
-        has_partitions: false,
-        uses_etcd: false,
-        upgrades_from: None,
         // Enable TLS and users for seeds 11 to 14, which select from all kinds of faults.
         protection: if plans.first().is_some_and(|plan| plan.seed == 11) {
             Protection::Users
         } else {
             Protection::Open
         },
+        ..Setup::new(server_with_faults(), dir.path().join("nodes"))
     };
     let (cluster, _tasks): (Arc<TestCluster>, _) =
         TestCluster::start(&adjust(setup)).await.expect("the cluster should start");
@@ -101,13 +95,21 @@ async fn invariants_hold_under_seeded_faults() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invariants_hold_over_the_etcd_api_while_daemons_are_killed() {
     // This seed kills each daemon of the leader once.
-    let plan =
-        Plan { load: Duration::from_secs(4), min_writes: 50, rate: 200, ..plan(200, "kill", PlantedFault::None) };
-    let etcd = |setup| Setup { uses_etcd: true, protection: Protection::Users, network: false, disks: false, ..setup };
+    let kills = plan(200, "kill", PlantedFault::None);
+    let plan = Plan { load: Duration::from_secs(4), min_writes: 50, rate: 200, restores: true, ..kills };
+    let etcd = |setup| Setup {
+        uses_etcd: true,
+        protection: Protection::Users,
+        network: false,
+        disks: false,
+        fill_mb: 1,
+        ..setup
+    };
     let Round { findings, line, schedule, .. } = rounds_on(etcd, |_| (), &[plan]).await.remove(0);
     assert!(findings.is_empty(), "{findings:#?}\n{schedule:#?}");
     assert!(line.ops["ok"] > 50 && line.faults.len() >= 2, "{line:?}");
-    assert!(line.programs["events"] > 0 && line.programs["locks"] > 0, "{line:?}");
+    let kinds = ["events", "locks", "initial-keys", "restored-keys"];
+    assert!(kinds.iter().all(|kind| line.programs[*kind] > 0), "{line:?}");
 }
 
 /// PART-6: in the second round, a planted fault makes the nodes read ranges at a revision that is too old.
@@ -115,11 +117,11 @@ async fn invariants_hold_over_the_etcd_api_while_daemons_are_killed() {
 async fn invariants_hold_during_splits_and_moves_and_a_stale_scan_is_detected() {
     let stale = Plan { load: Duration::from_secs(4), ..plan(4, "none", PlantedFault::ScanAtOldestClock) };
     // On a busy machine, a round with fewer writes may have no successful transfer.
-    let plans = [Plan { min_writes: 200, ..plan(3, "partition", PlantedFault::None) }, stale];
+    let plans = [Plan { min_writes: 200, restores: true, ..plan(3, "partition", PlantedFault::None) }, stale];
     let rounds = rounds_on(|setup| Setup { nodes: 4, has_partitions: true, ..setup }, |_| (), &plans).await;
     assert!(rounds[0].findings.is_empty(), "{:#?}", rounds[0].findings);
     assert!(rounds[0].line.faults.contains_key("partition-split"), "{:?}", rounds[0].line);
-    let kinds = ["events", "final-backups", "watched-transfers"];
+    let kinds = ["events", "final-backups", "restored-keys", "watched-transfers"];
     assert!(kinds.iter().all(|kind| rounds[0].line.programs[*kind] > 0), "{:?}", rounds[0].line);
     // Transactions across a boundary would also keep the total if they were all rejected.
     let has_crossed =

@@ -53,7 +53,11 @@ impl Disk {
         Disk::sized(image, mount_path, IMAGE_BYTES)
     }
 
-    fn sized(image: &Path, mount_path: &Path, bytes: u64) -> io::Result<Disk> {
+    /// Like [`Disk::new`], with an image of the given size.
+    ///
+    /// # Errors
+    /// See [`Disk::new`].
+    pub fn sized(image: &Path, mount_path: &Path, bytes: u64) -> io::Result<Disk> {
         fs::create_dir_all(mount_path)?;
         File::create(image)?.set_len(bytes)?;
         // Reserve no blocks, because the nodes run as root and could use them.

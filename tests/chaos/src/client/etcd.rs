@@ -36,7 +36,7 @@ pub(crate) fn classify(status: &Status) -> Option<Failure> {
 }
 
 pub(super) async fn call(channel: Channel, request: &Request) -> Result<Reply, Status> {
-    let mut client = KvClient::new(channel);
+    let mut client = KvClient::new(channel).max_decoding_message_size(usize::MAX);
     match request.clone() {
         Request::Put(key, value, condition) => {
             let expected = match condition {

@@ -14,6 +14,7 @@ use channel::GrpcConnection;
 use mareedb_api::ErrorCode;
 use mareedb_history::Consistency;
 use mareedb_history::Random;
+use mareedb_testbed::cluster::Node;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -170,6 +171,12 @@ pub struct Target {
     pub etcd: SocketAddr,
 }
 
+impl Target {
+    pub(crate) fn of(node: &Node) -> Target {
+        Target { rest: node.rest(), grpc: SocketAddr::from((node.host, mareedb_api::GRPC_PORT)), etcd: node.etcd() }
+    }
+}
+
 enum Connection {
     Rest(Box<mareedb_testbed::http::Client>),
     Grpc(Box<GrpcConnection>),
@@ -190,6 +197,11 @@ pub struct Client {
     /// The prefix of the client's idempotency keys, unique to the round.
     label: String,
     keys_used: u64,
+    /// Whether the client avoids its home node after a failure. See [`Client::roaming`].
+    roams: bool,
+    /// The time of the last failure on the home node.
+    home_failed_ms: Option<u64>,
+    last_failure: Option<Failure>,
 }
 
 impl Client {
@@ -214,7 +226,30 @@ impl Client {
             random,
             label,
             keys_used: 0,
+            roams: false,
+            home_failed_ms: None,
+            last_failure: None,
         }
+    }
+
+    /// Creates one client per node for the runner's own requests, which are not part of the history.
+    pub(crate) fn for_each_node(api: Api, targets: Vec<Target>) -> Vec<Client> {
+        let (acks, targets) = (Arc::new(AckLog::new(targets.len())), Arc::new(targets));
+        let new = |at: usize| {
+            Client::new(at as u64, api, at, targets.clone(), acks.clone(), String::new(), Random::new(at as u64))
+        };
+        (0..targets.len()).map(new).collect()
+    }
+
+    /// Makes the client avoid its home node after a failure, until that node acknowledges a write of another client.
+    /// It then keeps up its load instead of waiting for a stopped node in every request.
+    pub(crate) fn roaming(self) -> Client {
+        Client { roams: true, ..self }
+    }
+
+    /// Returns the failure of the last attempt that failed.
+    pub(crate) fn last_failure(&self) -> Option<&Failure> {
+        self.last_failure.as_ref()
     }
 
     /// Returns the index of the node that the client tries first.
@@ -262,7 +297,7 @@ impl Client {
         let retryable = key.is_some() || request.is_read();
         let started = Instant::now();
         let mut unknown = None;
-        self.connect_to(self.home);
+        self.choose_first_node();
         for attempt in 1..=ATTEMPTS {
             let response = self.attempt(request, key.as_deref()).await;
             let failure = match response {
@@ -295,11 +330,7 @@ impl Client {
             if !may_retry || attempt == ATTEMPTS || started.elapsed() > RETRY_LIMIT {
                 break;
             }
-            let others = self.targets.len() as u64 - 1;
-            if others > 0 {
-                let step = 1 + usize::try_from(self.random.below(others)).expect("a node index fits in usize");
-                self.connect_to((self.at + step) % self.targets.len());
-            }
+            self.connect_to_another();
             // Back off, or a single election would cause about a hundred attempts.
             tokio::time::sleep(Duration::from_millis(self.random.between((5, 60)))).await;
         }
@@ -310,6 +341,23 @@ impl Client {
     pub async fn put_truncated(&mut self, key: &str, value: &str) {
         let home = self.targets[self.home];
         truncated::put(self.api, home, key, value, &mut self.random).await;
+    }
+
+    fn choose_first_node(&mut self) {
+        let is_away = self.roams && self.home_failed_ms.is_some_and(|at| !self.acks.has_write_after(self.home, at));
+        if !is_away {
+            self.connect_to(self.home);
+        } else if self.at == self.home {
+            self.connect_to_another();
+        }
+    }
+
+    fn connect_to_another(&mut self) {
+        let others = self.targets.len() - 1;
+        if others > 0 {
+            let step = 1 + self.random.index(others);
+            self.connect_to((self.at + step) % self.targets.len());
+        }
     }
 
     fn connect_to(&mut self, node: usize) {
@@ -330,6 +378,14 @@ impl Client {
                 connection.send(|channel| etcd::call(channel, request), etcd::classify).await
             }
         };
+        if let Err(failure) = &response {
+            let is_outcome =
+                matches!(failure, Failure::NoEffect(code) if code == ErrorCode::PreconditionFailed.as_str());
+            if self.at == self.home && !is_outcome {
+                self.home_failed_ms = Some(self.acks.now_ms());
+            }
+            self.last_failure = Some(failure.clone());
+        }
         response.map_err(|failure| match failure {
             Failure::Refused => {
                 self.acks.record_refusal(self.at);
@@ -350,6 +406,28 @@ impl Connection {
             Api::Rest => Connection::Rest(Box::new(mareedb_testbed::http::Client::new(target.rest))),
             Api::Grpc => Connection::Grpc(Box::new(GrpcConnection::new(target.grpc))),
             Api::Etcd => Connection::Etcd(Box::new(GrpcConnection::new(target.etcd))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_roaming_client_returns_once_its_home_node_acknowledges_a_write() {
+        let addr = SocketAddr::from(([127, 0, 0, 1], 0));
+        let new = || Client::for_each_node(Api::Rest, vec![Target { rest: addr, grpc: addr, etcd: addr }; 2]).remove(0);
+        for (mut client, after_failure) in [(new(), 0), (new().roaming(), 1)] {
+            client.home_failed_ms = Some(0);
+            client.choose_first_node();
+            assert_eq!(client.at, after_failure);
+            while client.acks.now_ms() == 0 {
+                std::hint::spin_loop();
+            }
+            client.acks.record_write(0);
+            client.choose_first_node();
+            assert_eq!(client.at, 0);
         }
     }
 }

@@ -163,12 +163,12 @@ fn check_status(response: &Response) -> Result<(), Failure> {
         serde_json::from_slice::<rest::ErrorBody>(&response.body).ok().and_then(|body| body.code.parse().ok());
     Err(match code {
         Some(code) => Failure::of(code),
-        None => Failure::Unknown(format!("status {}", response.status)),
+        None => Failure::Unknown(format!("status {}: {:?}", response.status, response.body)),
     })
 }
 
 fn parse<T: DeserializeOwned>(response: &Response) -> Result<T, Failure> {
-    serde_json::from_slice(&response.body).map_err(malformed)
+    serde_json::from_slice(&response.body).map_err(|error| malformed(format!("{error}: {:?}", response.body)))
 }
 
 fn malformed(reason: impl std::fmt::Display) -> Failure {

@@ -2,22 +2,29 @@
 
 mod background;
 pub mod files;
+mod responses;
+mod setup;
 
 pub use background::BackgroundTasks;
+pub(crate) use responses::describe;
+pub(crate) use setup::HISTORY;
+pub use setup::Setup;
 
+use crate::bulk::{self, Bulk};
+use crate::byzantine;
 use crate::checks::{Finding, HEAL_TIMEOUT};
+use crate::client::{Api, Target};
 use crate::release::install_release;
-use crate::{byzantine, partitions};
 use files::{FilesGuard, FilesLock};
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options, Placement};
 use mareedb_testbed::directory::{self, RunDirectory};
 use mareedb_testbed::disk::{Disk, unmount_stale};
-use mareedb_testbed::http::{Client, RequestError};
+use mareedb_testbed::http::Client;
 use mareedb_testbed::net::Network;
 use mareedb_testbed::release::Release;
 use mareedb_testbed::tls::{self, Protection};
 use nix::sys::signal::Signal;
-use serde_json::Value;
+use responses::Responses;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -27,49 +34,16 @@ use std::time::{Duration, Instant};
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for locking a node. No operation holds the lock this long.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for a status request, which is needed because a stopped node never responds.
-const STATUS_TIMEOUT: Duration = Duration::from_millis(400);
-/// On a busy machine, a TLS handshake alone can take longer than [`STATUS_TIMEOUT`].
-const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Configuration shared by all nodes. Small segments cause the log to be recycled, purged and replaced by snapshots
-/// within a round. Short retention bounds the data size in long runs. The rings are small enough to fill up, which
-/// requires a low request size limit.
-const SETTINGS: &str = "[storage]\nsegment_bytes = 8388608\nlog_retain_bytes = 16777216\nhistory_ms = 15000\n\n\
-    [limits]\nvalue_bytes_max = 131072\nrequest_bytes_max = 262144\nidempotency_ttl_ms = 120000\n\n\
-    [ipc]\nlog_ring_bytes = 8388608\nclient_ring_bytes = 8388608\npeer_ring_bytes = 2097152\n";
 
 /// The executable with injectable faults; see the feature `faults` in server/Cargo.toml.
 pub const SERVER_WITH_FAULTS: &str = "maree-db-server-faults";
 /// Minimum cluster size for faults that change the membership.
 const MEMBERSHIP_CHANGE_NODES_MIN: u8 = 3;
+/// Size of a disk for each megabyte of initial data. A rebuild needs room for the old files, a copy and compactions.
+const IMAGE_BYTES_PER_MB: u64 = 5_000_000;
+const IMAGE_BYTES_MIN: u64 = 1 << 30;
 /// File name of a node's disk image, which is stored next to its configuration.
 const IMAGE: &str = "disk.image";
-
-/// Options for starting a test cluster.
-#[derive(Clone, Debug)]
-pub struct Setup {
-    /// The node's executable.
-    pub server: PathBuf,
-    /// Directory for data and logs, which is emptied; see [`mareedb_testbed::directory`].
-    pub dir: PathBuf,
-    /// Number of nodes.
-    pub nodes: u8,
-    /// Whether nodes run in network namespaces, which network faults need.
-    pub network: bool,
-    /// Whether each node has its own file system, which disk faults need.
-    pub disks: bool,
-    /// Whether the cluster runs in BFT mode, with [`byzantine`] nodes.
-    pub is_bft: bool,
-    /// Whether partitions are spread over the nodes, split and moved.
-    pub has_partitions: bool,
-    /// Whether the nodes serve the etcd API, and the clients use it instead of the native APIs.
-    pub uses_etcd: bool,
-    /// The security mode. Users are not enabled in BFT mode, where each node has its own.
-    pub protection: Protection,
-    /// The release that forms the cluster. The first round then upgrades it to `server`.
-    pub upgrades_from: Option<Release>,
-}
 
 /// A recorded node exit.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -125,6 +99,9 @@ pub struct TestCluster {
     pub(crate) has_diverged: AtomicBool,
     /// The end of the current round's load, after which no further fault starts.
     pub(crate) load_ends_at: parking_lot::Mutex<Instant>,
+    /// The data with which the cluster was filled before its first round.
+    pub(crate) bulk: parking_lot::Mutex<Bulk>,
+    responses: parking_lot::Mutex<Responses>,
     /// The name and log file of the spare node.
     spare_log: Option<(String, PathBuf)>,
     setup: Setup,
@@ -178,7 +155,7 @@ impl TestCluster {
                 server: setup.server.clone(),
                 dir: setup.dir.clone(),
                 hosts: Vec::new(),
-                config: SETTINGS.to_owned(),
+                config: setup.shared_settings(),
             },
             &placements,
         )
@@ -189,18 +166,12 @@ impl TestCluster {
             prepared.set_bft_mode().map_err(to_text)?;
         }
         let cli = setup.server.with_file_name("maree-db-cli");
-        for node in &prepared.nodes {
+        for (at, node) in prepared.nodes.iter().enumerate() {
             if setup.protection != Protection::Open && !setup.is_secured_after_upgrade() {
                 tls::require(node, &cli).map_err(to_text)?;
             }
             node.set_peers(&members).map_err(to_text)?;
-            if setup.uses_etcd {
-                node.enable_etcd().map_err(to_text)?;
-                node.add_setting("etcd", "progress_ms = 100").map_err(to_text)?;
-            }
-            for line in partitions::SETTINGS.iter().filter(|_| setup.has_partitions) {
-                node.add_setting("cluster", line).map_err(to_text)?;
-            }
+            setup.configure(node, at).map_err(to_text)?;
         }
         let spare = moves_to.and_then(|moves_to| {
             let node = prepared.nodes.pop()?;
@@ -212,13 +183,14 @@ impl TestCluster {
         for mut node in prepared.nodes {
             if setup.disks {
                 let image = node.config.with_file_name(IMAGE);
-                disks.push(Disk::new(&image, &node.data).map_err(to_text)?);
+                let bytes = IMAGE_BYTES_MIN + u64::from(setup.fill_mb) * IMAGE_BYTES_PER_MB;
+                disks.push(Disk::sized(&image, &node.data, bytes).map_err(to_text)?);
             }
             if !setup.has_partitions {
                 // Replicate all data to every node, so that a fault on any node can affect all of it.
                 let text = std::fs::read_to_string(&node.config).map_err(to_text)?;
-                // The setting must be odd.
-                let all = format!("replication_factor = {}", (setup.nodes - 1) | 1);
+                // The setting must be odd, and at most 7.
+                let all = format!("replication_factor = {}", ((setup.nodes - 1) | 1).min(7));
                 std::fs::write(&node.config, text.replace("replication_factor = 3", &all)).map_err(to_text)?;
             }
             if let Some(release) = setup.upgrades_from {
@@ -244,6 +216,8 @@ impl TestCluster {
             operator: tokio::sync::Mutex::new(spare),
             has_diverged: AtomicBool::new(false),
             load_ends_at: parking_lot::Mutex::new(Instant::now()),
+            bulk: parking_lot::Mutex::default(),
+            responses: parking_lot::Mutex::default(),
             setup: setup.clone(),
             is_upgraded: AtomicBool::new(false),
             slots,
@@ -262,7 +236,7 @@ impl TestCluster {
         Ok((cluster, tasks))
     }
 
-    /// Waits until a new cluster is healthy, and enables its features.
+    /// Waits until a new cluster is healthy, enables its features and fills it.
     pub(crate) async fn await_ready(&self) -> Result<(), String> {
         let setup = &self.setup;
         self.await_healthy(START_TIMEOUT).await?;
@@ -282,6 +256,13 @@ impl TestCluster {
         }
         if setup.has_users() && !setup.is_secured_after_upgrade() {
             self.require_authentication(&setup.server.with_file_name("maree-db-cli")).await?;
+        }
+        if setup.fill_mb > 0 {
+            bulk::fill_data(self, setup.fill_mb).await?;
+            if !setup.upgrades_from.is_some_and(Release::is_first) {
+                bulk::fill_history(self, setup.fill_mb).await?;
+            }
+            self.await_healthy(START_TIMEOUT).await?;
         }
         Ok(())
     }
@@ -312,6 +293,27 @@ impl TestCluster {
         self.uses_etcd && self.upgrading_from().is_none_or(Release::has_partitions_and_etcd)
     }
 
+    /// Returns the API with which the runner reaches the keys of the current round.
+    pub(crate) fn api(&self) -> Api {
+        if self.has_etcd_clients() { Api::Etcd } else { Api::Rest }
+    }
+
+    /// Returns whether the cluster was filled before its first round.
+    pub(crate) fn is_filled(&self) -> bool {
+        self.setup.fill_mb > 0
+    }
+
+    /// Returns the addresses of all nodes.
+    pub(crate) fn targets(&self) -> Vec<Target> {
+        (0..self.count()).map(|at| Target::of(&self.node(at))).collect()
+    }
+
+    /// Returns the offset of a node's wall clock during a round, or `None` if the clocks are not skewed.
+    pub(crate) fn clock_skew_ms(&self, at: usize) -> Option<i64> {
+        // Earlier releases cannot shift their clocks.
+        self.setup.clock_skew_ms(at).filter(|_| self.upgrading_from().is_none())
+    }
+
     /// Returns the names of the features that the current round exercises.
     pub(crate) fn feature_names(&self) -> Vec<String> {
         self.setup.feature_names(self.upgrading_from().is_some())
@@ -337,6 +339,9 @@ impl TestCluster {
         } else if self.setup.has_users() && self.uses_etcd && self.setup.gets_groups_after_upgrade() {
             tls::grant_etcd_keys(&self.node(0), &cli).map_err(to_text)?;
         }
+        if self.setup.fill_mb > 0 && self.setup.upgrades_from.is_some_and(Release::is_first) {
+            bulk::fill_history(self, self.setup.fill_mb).await?;
+        }
         self.await_groups().await
     }
 
@@ -347,7 +352,7 @@ impl TestCluster {
 
     /// Returns the number of honest nodes, which have the lowest indexes.
     pub fn honest(&self) -> usize {
-        self.count() - if self.is_bft { byzantine::COUNT } else { 0 }
+        self.count() - if self.is_bft { byzantine::count(self.count()) } else { 0 }
     }
 
     /// Returns the deadline for work that overlaps other faults. Those may prevent all progress, so the work has
@@ -415,34 +420,6 @@ impl TestCluster {
         std::mem::take(&mut *self.exits.lock().expect("the mutex is not poisoned"))
     }
 
-    /// Sends `GET path` to a node and parses the body as JSON. Returns `None` unless the node responds with status 200
-    /// within `STATUS_TIMEOUT`.
-    pub async fn get_json(&self, at: usize, path: &str) -> Option<Value> {
-        self.get_json_within(at, path, STATUS_TIMEOUT).await
-    }
-
-    /// Like [`Cluster::get_json`], with a longer timeout. Use it if a missing response counts as a violation.
-    pub async fn get_json_for_check(&self, at: usize, path: &str) -> Option<Value> {
-        self.get_json_within(at, path, CHECK_TIMEOUT).await
-    }
-
-    async fn get_json_within(&self, at: usize, path: &str, limit: Duration) -> Option<Value> {
-        let addr = self.node(at).rest();
-        let idle = self.slots[at].status_client.lock().take();
-        // An idle connection may be broken or have outdated credentials, so a new one gets a second attempt.
-        for mut client in idle.into_iter().chain([Client::new(addr)]) {
-            match client.request(http::Method::GET, path, &[], bytes::Bytes::new(), limit).await {
-                Ok(response) if response.status == 200 => {
-                    *self.slots[at].status_client.lock() = Some(client);
-                    return Some(response.json());
-                }
-                Err(RequestError::TimedOut) => break,
-                Ok(_) | Err(_) => {}
-            }
-        }
-        None
-    }
-
     /// Waits until every node reports the verdict `healthy` with all members online.
     ///
     /// # Errors
@@ -459,7 +436,7 @@ impl TestCluster {
                     Some(status) => {
                         unhealthy.push(format!("node{}: {} {}", at + 1, status["verdict"], status["reasons"]))
                     }
-                    None => unhealthy.push(format!("node{}: no response", at + 1)),
+                    None => unhealthy.push(self.last_response(at)),
                 }
             }
             if unhealthy.is_empty() {

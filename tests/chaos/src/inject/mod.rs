@@ -17,6 +17,7 @@ mod tampering;
 mod upgrade;
 
 pub(crate) use partitions::split_at;
+pub(crate) use requested::reset_clock;
 
 use crate::cluster::TestCluster;
 use crate::fault::{Action, Requirement};

@@ -1,52 +1,68 @@
 //! Splits and moves partitions (PART-1 to PART-7) while daemons or nodes are killed.
 
 use super::ActiveFault;
-use crate::cluster::TestCluster;
+use crate::checks::HEAL_TIMEOUT;
+use crate::cluster::{TestCluster, describe};
+use crate::partitions::is_settled;
 use bytes::Bytes;
 use http::Method;
 use mareedb_api::v1::PartitionStatus;
 use mareedb_testbed::cluster::DAEMONS;
 use mareedb_testbed::http::percent_encode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(2500);
-/// Time allowed for a split before a round. It may have to wait for a move, which includes a snapshot and a seal.
-const SETUP_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Time allowed for the response to a request that has timed out on the node.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 
-/// Requests a partition change. Succeeds if the node reports it as started or complete.
-async fn request_change(cluster: &TestCluster, at: usize, request: &str, timeout: Duration) -> Result<(), String> {
+/// Requests a partition change. Returns whether the node reports it as started or complete.
+async fn request_change(cluster: &TestCluster, at: usize, request: &str) -> bool {
     let mut client = cluster.node(at).client();
-    let path = format!("/v1/cluster/partitions/{request}&timeout_ms={}", timeout.as_millis());
-    let response = client.request(Method::POST, &path, &[], Bytes::new(), timeout + RESPONSE_MARGIN);
-    match response.await {
-        Ok(response) if response.status == 200 => Ok(()),
-        Ok(response) => Err(format!("{} {}", response.status, String::from_utf8_lossy(&response.body))),
-        Err(error) => Err(format!("{error:?}")),
+    let path = format!("/v1/cluster/partitions/{request}&timeout_ms={}", REQUEST_TIMEOUT.as_millis());
+    let result = client.request(Method::POST, &path, &[], Bytes::new(), REQUEST_TIMEOUT + RESPONSE_MARGIN).await;
+    let is_accepted = result.as_ref().is_ok_and(|response| response.status == 200);
+    if !is_accepted {
+        cluster.record_response(at, &format!("POST {path}"), &describe(&result));
     }
+    is_accepted
 }
 
 fn split(boundary: &str) -> String {
     format!("split?key={}", percent_encode(boundary))
 }
 
-/// Splits a partition of a healthy cluster before a round.
+/// Returns whether two lists of the partitions show that a move or another split was in progress between them.
+fn was_changing(before: &[PartitionStatus], after: &[PartitionStatus]) -> bool {
+    let has_moved = before.iter().any(|old| after.iter().any(|new| new.id == old.id && new.voters != old.voters));
+    has_moved || !before.iter().chain(after).all(is_settled)
+}
+
+/// Splits a partition of a healthy cluster before a round. The split may take longer than [`REQUEST_TIMEOUT`] only for
+/// as long as the partitions are seen to change.
 pub(crate) async fn split_at(cluster: &TestCluster, boundary: &str) -> Result<(), String> {
-    let mut errors = Vec::new();
-    for at in 0..cluster.count() {
-        match request_change(cluster, at, &split(boundary), SETUP_TIMEOUT).await {
-            Ok(()) => return Ok(()),
-            Err(error) => errors.push(error),
+    let started = Instant::now();
+    let mut settled_at = started;
+    loop {
+        let before = cluster.partitions(0).await.unwrap_or_default();
+        if request_change(cluster, 0, &split(boundary)).await {
+            return Ok(());
         }
+        let (response, after) = (cluster.last_response(0), cluster.partitions(0).await.unwrap_or_default());
+        if was_changing(&before, &after) {
+            settled_at = Instant::now();
+        }
+        if settled_at.elapsed() >= REQUEST_TIMEOUT || started.elapsed() > HEAL_TIMEOUT {
+            return Err(format!("cannot split a healthy cluster: {response}; the partitions are {after:?}"));
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
     }
-    Err(format!("no node accepted the split at {boundary}:\n{}", errors.join("\n")))
 }
 
 impl ActiveFault<'_> {
     /// Requests a partition change through a node other than the fault's target.
     async fn request_change(&self, request: &str) -> bool {
-        request_change(self.cluster, (self.node + 1) % self.cluster.count(), request, REQUEST_TIMEOUT).await.is_ok()
+        request_change(self.cluster, (self.node + 1) % self.cluster.count(), request).await
     }
 
     /// Requests a partition change. After the fault's duration, may kill the target node or one of its daemons.
@@ -86,5 +102,22 @@ impl ActiveFault<'_> {
         let PartitionStatus { id, voters, .. } = self.pick_partition().await?;
         let leader = self.random.pick(&voters);
         self.request_change(&format!("move?id={id}&leader={leader}")).await.then_some(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_change_of_the_partitions_excuses_a_slow_split() {
+        let list = |state: &str, third: &str| {
+            let voters = ["node1", "node2", third].map(String::from).into();
+            [PartitionStatus { state: state.into(), voters, failures_tolerated: 1, ..PartitionStatus::default() }]
+        };
+        assert!(!was_changing(&list("asleep", "node3"), &list("serving", "node3")));
+        assert!(!was_changing(&[], &[]));
+        assert!(was_changing(&list("serving", "node3"), &list("moving", "node3")));
+        assert!(was_changing(&list("serving", "node3"), &list("serving", "node4")));
     }
 }

@@ -2,6 +2,7 @@
 //! (storaged/src/io/faults.rs) and the wall clock (consensusd/src/clock.rs).
 
 use super::ActiveFault;
+use crate::cluster::TestCluster;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -22,6 +23,15 @@ pub(super) fn request(data: &Path, name: &str, text: &str) -> bool {
 pub(super) fn withdraw(data: &Path, name: &str) {
     // Removal fails if another fault has moved the data directory.
     let _ = block_in_place(|| fs::remove_file(data.join(name)));
+}
+
+/// Gives a node's wall clock the offset that it has in this round while no fault steps it.
+pub(crate) fn reset_clock(cluster: &TestCluster, at: usize) {
+    let data = cluster.node(at).data.clone();
+    // The request fails if another fault has filled the disk.
+    if !cluster.clock_skew_ms(at).is_some_and(|skew_ms| request(&data, "clock", &skew_ms.to_string())) {
+        withdraw(&data, "clock");
+    }
 }
 
 impl ActiveFault<'_> {
@@ -96,7 +106,7 @@ impl ActiveFault<'_> {
             return None;
         }
         self.wait_for_end().await;
-        withdraw(&data, "clock");
+        reset_clock(self.cluster, self.node);
         Some(Self::node_bit(self.node))
     }
 }

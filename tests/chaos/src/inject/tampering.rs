@@ -4,7 +4,7 @@
 use super::ActiveFault;
 use super::requested::{request, withdraw};
 use crate::chains::QUARANTINE;
-use crate::cluster::TestCluster;
+use crate::cluster::{TestCluster, describe};
 use bytes::Bytes;
 use http::Method;
 use mareedb_history::Random;
@@ -27,10 +27,8 @@ const PICKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum timeout for the repair of a replica.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time allowed for a stale read in a poll, which must not wait long for a node that another fault has cut off.
-const POLL_READ_TIMEOUT: Duration = Duration::from_millis(300);
-/// Time allowed for a stale read in the last poll. On a node without a replica, the read needs the leader and a quorum.
-const LAST_READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time allowed for a stale read, which must not wait long for a node that another fault has cut off.
+const READ_TIMEOUT_MS: u64 = 300;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time allowed for a seal or a rebuild before the runner requests another.
 const OPERATOR_RETRY_INTERVAL: Duration = Duration::from_secs(4);
@@ -92,26 +90,27 @@ fn edit_one(files: &[PathBuf], random: &mut Random) -> Option<PathBuf> {
     Some(path.clone())
 }
 
-async fn call(cluster: &TestCluster, at: usize, method: Method, path: &str, timeout: Duration) -> Option<(u16, Bytes)> {
+async fn call(cluster: &TestCluster, at: usize, method: Method, path: &str) -> Option<(u16, Bytes)> {
     let mut client = cluster.node(at).client();
-    let response = client.request(method, path, &[], Bytes::new(), timeout);
-    let response = response.await.ok()?;
-    Some((response.status.as_u16(), response.body))
+    let result = client.request(method.clone(), path, &[], Bytes::new(), REQUEST_TIMEOUT).await;
+    if !result.as_ref().is_ok_and(|response| matches!(response.status.as_u16(), 200 | 404)) {
+        cluster.record_response(at, &format!("{method} {path}"), &describe(&result));
+    }
+    result.ok().map(|response| (response.status.as_u16(), response.body))
 }
 
 /// Returns whether each node's state has diverged, or `None` for a node that does not respond. The state is read at the
 /// revision of a new write, which follows the request to diverge.
-async fn diverged_states(cluster: &TestCluster, read_timeout: Duration) -> Vec<Option<bool>> {
-    let (timeout, timeout_ms) = (REQUEST_TIMEOUT.max(read_timeout), read_timeout.as_millis());
-    let written = call(cluster, cluster.leader(), Method::PUT, "/v1/kv/tampered", timeout).await;
+async fn diverged_states(cluster: &TestCluster) -> Vec<Option<bool>> {
+    let written = call(cluster, cluster.leader(), Method::PUT, "/v1/kv/tampered").await;
     let written = written.and_then(|(_, body)| serde_json::from_slice::<Value>(&body).ok());
     let Some(revision) = written.and_then(|it| json_u64(&it["revision"])) else {
         return vec![None; cluster.count()];
     };
-    let path = format!("/v1/kv/{DIVERGENT_KEY}?consistency=stale&revision={revision}&timeout_ms={timeout_ms}");
+    let path = format!("/v1/kv/{DIVERGENT_KEY}?consistency=stale&revision={revision}&timeout_ms={READ_TIMEOUT_MS}");
     let mut states = Vec::new();
     for at in 0..cluster.count() {
-        states.push(match call(cluster, at, Method::GET, &path, timeout).await {
+        states.push(match call(cluster, at, Method::GET, &path).await {
             Some((200, _)) => Some(true),
             Some((404, _)) => Some(false),
             _ => None,
@@ -196,7 +195,7 @@ impl ActiveFault<'_> {
                 Tampering::Leaf | Tampering::Pair => true,
             };
             let is_last = Instant::now() > deadline;
-            let states = diverged_states(cluster, if is_last { LAST_READ_TIMEOUT } else { POLL_READ_TIMEOUT }).await;
+            let states = diverged_states(cluster).await;
             let diverged = (0..cluster.count()).filter(|at| states[*at] == Some(true));
             victims |= diverged.map(Self::node_bit).sum::<u64>();
             let status = cluster.get_json_for_check(self.node, "/v1/tamperlock").await;
@@ -213,7 +212,9 @@ impl ActiveFault<'_> {
                 return (rebuilt.is_some() || victims.count_ones() > 1).then_some(victims);
             }
             if is_last {
-                let reason = format!("{name} was not repaired; diverged nodes: {states:?}; {status}");
+                let silent = (0..cluster.count()).filter(|at| states[*at].is_none());
+                let responses: Vec<_> = silent.map(|at| cluster.last_response(at)).collect();
+                let reason = format!("{name} was not repaired; diverged nodes: {states:?}; {responses:?}; {status}");
                 cluster.report_violation("HEALED", reason);
                 return Some(victims);
             }
@@ -254,7 +255,7 @@ impl ActiveFault<'_> {
         }
         for path in &paths {
             // The next poll shows whether the request failed.
-            call(cluster, honest, Method::POST, path, REQUEST_TIMEOUT).await;
+            call(cluster, honest, Method::POST, path).await;
         }
         !paths.is_empty()
     }

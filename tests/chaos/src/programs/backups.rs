@@ -3,62 +3,77 @@
 use super::native::record_error;
 use super::observations::{Backup, Contents, Shared};
 use crate::checks::{Finding, HEAL_TIMEOUT};
-use mareedb_client::Client;
 use mareedb_client::backup::{self, BackupError};
 use mareedb_client::v1::backup_record::Record;
+use mareedb_client::{Client, ErrorCode};
 use mareedb_history::check::events;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tempfile::TempDir;
 use tokio::time::sleep;
 
-const INTERVAL: Duration = Duration::from_secs(2);
+/// The next attempt resumes a backup that has failed, which is possible only for a short time with partitions.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Records the round's keys in each backup. `uses_etcd` selects the key space.
-pub(super) async fn take_periodically(shared: Arc<Shared>, client: Client, dir: TempDir, uses_etcd: bool) {
+/// Writes backups to `path`, with a pause before each, and records the round's keys in them.
+pub(super) async fn take_periodically(shared: Arc<Shared>, client: Client, path: PathBuf, pause: Duration) {
     loop {
-        sleep(INTERVAL).await;
-        match take(&shared, &client, &dir.path().join("backup"), uses_etcd).await {
-            Ok(backup) => shared.seen().backups.push(backup),
-            Err(BackupError::Cluster(error)) => record_error(&shared, "backup failed", &error),
-            Err(error) => shared.seen().findings.push(Finding::new("BACKUP", error.to_string())),
+        sleep(pause).await;
+        loop {
+            match take(&shared, &client, &path).await {
+                Ok(backup) => break shared.seen().backups.push(backup),
+                Err(BackupError::Cluster(error)) => {
+                    shared.seen().backup_errors.push(format!("a backup failed: {error}"));
+                    // A node loses the state that it has pinned for a backup when its storaged restarts.
+                    if error.code() != Some(ErrorCode::RevisionCompacted) {
+                        record_error(&shared, "backup failed", &error);
+                    }
+                }
+                Err(error) => break shared.seen().findings.push(Finding::new("BACKUP", error.to_string())),
+            }
+            sleep(RETRY_DELAY).await;
         }
     }
 }
 
 /// Takes a new backup of a healed cluster, which must succeed (LIVE-4). Returns the workload's keys in it.
-pub(super) async fn take_final(shared: &Shared, client: &Client, uses_etcd: bool) -> Result<Contents, Finding> {
-    let dir = tempfile::tempdir().map_err(Finding::runner)?;
-    match take(shared, &client.with_timeout(HEAL_TIMEOUT), &dir.path().join("backup"), uses_etcd).await {
-        Ok(Backup { mut contents, .. }) => {
-            contents.retain(|key, _| key.starts_with(shared.prefixes[0].as_bytes()));
-            Ok(contents)
-        }
+pub(super) async fn take_final(shared: &Arc<Shared>, client: &Client, path: &Path) -> Result<Contents, Finding> {
+    match take(shared, &client.with_timeout(HEAL_TIMEOUT), path).await {
+        Ok(backup) => Ok(backup.into_workload(shared)),
         Err(error) => {
             Err(Finding::new("LIVE-4", format!("cannot take a backup after the cluster was healed: {error}")))
         }
     }
 }
 
-async fn take(shared: &Shared, client: &Client, path: &Path, uses_etcd: bool) -> Result<Backup, BackupError> {
+async fn take(shared: &Arc<Shared>, client: &Client, path: &Path) -> Result<Backup, BackupError> {
     client.backup(path, None, |_, _| {}).await?;
-    let (mut reader, mut contents) = (backup::open(path, None)?, Contents::new());
-    while let Some(page) = reader.page()? {
-        for record in page.records {
-            if let (Some(Record::Item(item)), false) | (Some(Record::EtcdItem(item)), true) = (record.record, uses_etcd)
-                && shared.owns(&item.key)
-            {
-                contents.insert(item.key.into(), (item.mod_revision, item.value.into()));
+    read(shared, path).await
+}
+
+/// Verifies a backup file, and returns the round's keys in it.
+pub(super) async fn read(shared: &Arc<Shared>, path: &Path) -> Result<Backup, BackupError> {
+    let (shared, mut reader) = (shared.clone(), backup::open(path, None)?);
+    let reading = tokio::task::spawn_blocking(move || -> Result<Backup, BackupError> {
+        let mut contents = Contents::new();
+        while let Some(page) = reader.page()? {
+            for record in page.records {
+                if let (Some(Record::Item(item)), false) | (Some(Record::EtcdItem(item)), true) =
+                    (record.record, shared.uses_etcd)
+                    && shared.owns(&item.key)
+                {
+                    contents.insert(item.key.to_vec(), (item.mod_revision, item.value.to_vec()));
+                }
             }
         }
-    }
-    let revision = match (uses_etcd, reader.moment.etcd) {
-        (false, _) => reader.moment.revision,
-        (true, Some(etcd)) => etcd.revision,
-        (true, None) => return Err(std::io::Error::other("the etcd key space is missing").into()),
-    };
-    Ok(Backup { revision, contents })
+        let revision = match (shared.uses_etcd, reader.moment.etcd) {
+            (false, _) => reader.moment.revision,
+            (true, Some(etcd)) => etcd.revision,
+            (true, None) => return Err(std::io::Error::other("the etcd key space is missing").into()),
+        };
+        Ok(Backup { revision, contents })
+    });
+    reading.await.map_err(std::io::Error::other)?
 }
 
 /// Compares a backup with the earliest watch that covers its revision. Returns `None` if no watch does.
@@ -68,14 +83,13 @@ pub(super) fn check(shared: &Shared, backup: &Backup, watches: &[events::Watch])
         .iter()
         .filter(|watch| shared.covers_all_prefixes(watch) && (watch.from..=watch.progress()).contains(&revision))
         .min_by_key(|watch| watch.from)?;
-    Some(find_mismatch(shared, &backup.contents, watch, revision).map_or(Ok(()), |key| {
-        let key = key.escape_ascii();
-        Err(Finding::new("BACKUP", format!("'{key}' in the backup does not match its state at revision {revision}")))
+    Some(find_mismatch(shared, &backup.contents, watch, revision).map_or(Ok(()), |difference| {
+        Err(Finding::new("BACKUP", format!("the backup does not match the state at revision {revision}: {difference}")))
     }))
 }
 
-/// Returns a key whose state in the backup differs from what the watch observed at `revision`.
-fn find_mismatch(shared: &Shared, backup: &Contents, watch: &events::Watch, revision: u64) -> Option<Vec<u8>> {
+/// Describes a key whose state in the backup differs from what the watch observed at `revision`.
+fn find_mismatch(shared: &Shared, backup: &Contents, watch: &events::Watch, revision: u64) -> Option<String> {
     let mut expected: Contents =
         backup.iter().filter(|(_, (at, _))| *at <= watch.from).map(|(key, it)| (key.clone(), it.clone())).collect();
     for change in
@@ -89,9 +103,14 @@ fn find_mismatch(shared: &Shared, backup: &Contents, watch: &events::Watch, revi
     find_difference(backup, &expected)
 }
 
-/// Returns a key that is missing from either side, or that has another value or revision.
-pub(super) fn find_difference(backup: &Contents, expected: &Contents) -> Option<Vec<u8>> {
-    backup.keys().chain(expected.keys()).find(|key| backup.get(*key) != expected.get(*key)).cloned()
+/// Describes a key that is missing from either side, or that has another value or revision.
+pub(super) fn find_difference(backup: &Contents, other: &Contents) -> Option<String> {
+    let key = backup.keys().chain(other.keys()).find(|key| backup.get(*key) != other.get(*key))?;
+    let state = |contents: &Contents| match contents.get(key) {
+        Some((revision, value)) => format!("'{}' from revision {revision}", value.escape_ascii()),
+        None => "absent".to_owned(),
+    };
+    Some(format!("'{}' is {} in the backup, but {} otherwise", key.escape_ascii(), state(backup), state(other)))
 }
 
 #[cfg(test)]
@@ -99,8 +118,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_lost_added_or_changed_key_is_a_difference() {
+        let one = |revision, value: &str| Contents::from([(b"a".into(), (revision, value.into()))]);
+        assert_eq!(find_difference(&one(1, "x"), &one(1, "x")), None);
+        for other in [Contents::new(), one(2, "x"), one(1, "y")] {
+            assert!(find_difference(&one(1, "x"), &other).is_some() && find_difference(&other, &one(1, "x")).is_some());
+        }
+    }
+
+    #[test]
     fn a_backup_is_compared_with_the_watch_that_covered_its_revision() {
-        let shared = Shared::new("round");
+        let shared = Shared::new("round", false);
         for (from, revision) in [(10, 12), (20, 22)] {
             let change = events::Change { revision, key: b"round/a".into(), value: Some(vec![1]), previous: None };
             shared.add_watch(0, &shared.prefixes, from);

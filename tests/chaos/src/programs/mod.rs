@@ -5,18 +5,22 @@
 //! at the backup's revision, and both must show the banks with their totals.
 
 mod backups;
+mod compactions;
 mod etcd;
 mod native;
 mod observations;
+mod restore;
 mod totals;
 
 use crate::checks::{Finding, HEAL_TIMEOUT, violations};
 use crate::cluster::TestCluster;
+use crate::round::Plan;
 use mareedb_history::check::{events, locks};
 use observations::{Contents, Shared};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tempfile::TempDir;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 
@@ -28,13 +32,33 @@ const STEP_INTERVAL: Duration = Duration::from_millis(100);
 const HOLDERS: usize = 3;
 /// The clients have stopped by the time of the final backup, so only a few late writes can invalidate it.
 const FINAL_BACKUP_ATTEMPTS: usize = 5;
+/// The pause before a backup is this fraction of the load's duration, because a backup's cost grows with it.
+const BACKUPS_PER_ROUND: u32 = 6;
+/// The file names of the last backup during the faults, and of the one after healing.
+const DURING_FAULTS: &str = "during-faults";
+const FINAL: &str = "final";
 
 /// The programs of a round.
 pub struct Programs {
     shared: Arc<Shared>,
     client: Client,
-    backup_client: mareedb_client::Client,
+    /// The client for backups, or `None` if the round takes none.
+    backup_client: Option<mareedb_client::Client>,
+    restores: bool,
+    bft_snapshots: usize,
     tasks: Tasks,
+    backup_dir: TempDir,
+}
+
+/// The result of [`Programs::check`].
+#[derive(Default)]
+pub struct Checked {
+    /// The violations.
+    pub findings: Vec<Finding>,
+    /// The number of items that were checked, by kind.
+    pub counts: BTreeMap<String, u64>,
+    /// The errors that ended backups and watches.
+    pub responses: Vec<String>,
 }
 
 enum Client {
@@ -54,8 +78,9 @@ impl Programs {
     ///
     /// # Errors
     /// Returns an error if a watch cannot be opened.
-    pub async fn start(cluster: &TestCluster, label: &str) -> Result<Programs, String> {
-        let (shared, mut tasks) = (Arc::new(Shared::new(label)), Tasks::default());
+    pub async fn start(cluster: &TestCluster, label: &str, plan: &Plan) -> Result<Programs, String> {
+        let (shared, mut tasks) = (Arc::new(Shared::new(label, cluster.has_etcd_clients())), Tasks::default());
+        let bft_snapshots = compactions::count_bft_snapshots(cluster);
         let endpoints: Vec<_> = (0..cluster.honest()).map(|at| cluster.node(at).grpc()).collect();
         let client = if cluster.has_etcd_clients() {
             let addrs: Vec<_> = (0..cluster.honest()).map(|at| cluster.node(at).etcd()).collect();
@@ -63,16 +88,16 @@ impl Programs {
         } else {
             Client::Native(native::start(&shared, &endpoints, &mut tasks).await?)
         };
-        let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
+        let backup_dir = tempfile::tempdir().map_err(|error| error.to_string())?;
         let backup_timeout = if cluster.has_partitions { PARTITIONED_BACKUP_TIMEOUT } else { TIMEOUT };
-        let backup_client = native::connect(&endpoints, 2).with_timeout(backup_timeout);
-        tasks.working.spawn(backups::take_periodically(
-            shared.clone(),
-            backup_client.clone(),
-            dir,
-            cluster.has_etcd_clients(),
-        ));
-        Ok(Programs { shared, client, backup_client, tasks })
+        // Each backup of a filled cluster takes CPU time from the load for much of a round.
+        let takes_backups = plan.restores || !cluster.is_filled();
+        let backup_client = takes_backups.then(|| native::connect(&endpoints, 2).with_timeout(backup_timeout));
+        if let Some(client) = backup_client.clone() {
+            let (path, pause) = (backup_dir.path().join(DURING_FAULTS), plan.load / BACKUPS_PER_ROUND);
+            tasks.working.spawn(backups::take_periodically(shared.clone(), client, path, pause));
+        }
+        Ok(Programs { shared, client, backup_client, restores: plan.restores, bft_snapshots, tasks, backup_dir })
     }
 
     /// Stops all programs except the watches.
@@ -96,18 +121,19 @@ impl Programs {
             .map_err(|error| Finding::new("LIVE-4", format!("cannot list keys after the cluster was healed: {error}")))
     }
 
-    /// Compares a new backup with a listing. Unlike the backups during the faults, this needs no watch, so every round
-    /// checks at least one backup.
+    /// Compares a new backup with a listing. Unlike the backups during the faults, this needs no watch, so a round that
+    /// takes backups checks at least one.
     async fn settle_and_check_backup(&mut self) -> Result<(), Finding> {
-        let uses_etcd = matches!(self.client, Client::Etcd(_));
         let mut listing = self.settle().await?;
+        let Some(client) = self.backup_client.clone() else { return Ok(()) };
+        let path = self.backup_dir.path().join(FINAL);
         for _ in 0..FINAL_BACKUP_ATTEMPTS {
-            let backup = backups::take_final(&self.shared, &self.backup_client, uses_etcd).await?;
-            let Some(key) = backups::find_difference(&backup, &listing) else { return Ok(()) };
+            let backup = backups::take_final(&self.shared, &client, &path).await?;
+            let Some(difference) = backups::find_difference(&backup, &listing) else { return Ok(()) };
             // A write with an unknown outcome may have been applied after the listing.
             let later = self.settle().await?;
             if later == listing {
-                let evidence = format!("'{}' in the final backup does not match the cluster", key.escape_ascii());
+                let evidence = format!("the final backup does not match the cluster: {difference}");
                 return Err(Finding::new("BACKUP", evidence));
             }
             listing = later;
@@ -115,14 +141,30 @@ impl Programs {
         Err(Finding::new("LIVE-4", "keys kept changing after the clients had stopped and the cluster was healed"))
     }
 
-    /// Checks the programs' observations on a healed cluster. Returns the findings and the number of items checked of
-    /// each kind. `is_tampered` means that a replica was deliberately corrupted and may have returned arbitrary data.
-    pub async fn check(mut self, is_tampered: bool) -> (Vec<Finding>, BTreeMap<String, u64>) {
+    /// Restores the last backup that was completed during the faults, or else the final one. Returns the number of keys
+    /// that were compared.
+    async fn check_restore(&self, cluster: &TestCluster) -> Result<u64, Finding> {
+        let [during_faults, last] = [DURING_FAULTS, FINAL].map(|name| self.backup_dir.path().join(name));
+        let path = if during_faults.exists() { during_faults } else { last };
+        Box::pin(restore::check(cluster, &self.shared, &path)).await
+    }
+
+    /// Checks the programs' observations on a healed cluster. `is_tampered` means that a replica was deliberately
+    /// corrupted, so it may have returned arbitrary data and ended watches (WATCH-6).
+    pub async fn check(mut self, cluster: &TestCluster, is_tampered: bool) -> Checked {
         let settled = self.settle_and_check_backup().await;
         shut_down(&self.shared, &mut self.tasks.watching).await;
+        let final_backups = u64::from(settled.is_ok() && self.backup_client.is_some());
+        let restored = if self.restores && settled.is_ok() { Some(self.check_restore(cluster).await) } else { None };
         let mut seen = std::mem::take(&mut *self.shared.seen());
-        let final_backups = u64::from(settled.is_ok());
         seen.findings.extend(settled.err());
+        let restored_keys = restored.and_then(|result| result.map_err(|finding| seen.findings.push(finding)).ok());
+        // Validators of earlier releases may log their snapshots with other words.
+        let may_lack_history = cluster.is_bft
+            && (cluster.upgrading_from().is_some() || compactions::count_bft_snapshots(cluster) > self.bft_snapshots);
+        if !is_tampered && !may_lack_history {
+            seen.findings.extend(seen.compactions.iter().filter_map(|it| it.check(&seen.timed_writes)));
+        }
         let watches = if is_tampered { Vec::new() } else { seen.take_watches() };
         if !is_tampered {
             seen.findings.extend(seen.cancellations.iter().map(|evidence| Finding::new("ETCD-3", evidence)));
@@ -145,8 +187,18 @@ impl Programs {
         let reports = vec![events::check(&watches, &seen.writes), locks::check(&seen.holds, &seen.expirations)];
         seen.findings.extend(violations(&reports));
         let checked = reports.iter().map(|it| (it.checker.into(), it.operations));
-        let own = [("backups", backups), ("final-backups", final_backups), ("watched-transfers", transfers)];
-        (seen.findings, checked.chain(own.map(|(kind, count)| (kind.to_owned(), count))).collect())
+        let own = [
+            ("backups", backups),
+            ("failed-backups", seen.backup_errors.len() as u64),
+            ("final-backups", final_backups),
+            ("restores", u64::from(restored_keys.is_some())),
+            ("restored-keys", restored_keys.unwrap_or(0)),
+            ("compacted-watches", seen.compactions.len() as u64),
+            ("watched-transfers", transfers),
+        ];
+        let counts = checked.chain(own.map(|(kind, count)| (kind.to_owned(), count))).collect();
+        let responses = seen.compactions.iter().map(|it| format!("{it:?}")).chain(seen.backup_errors).collect();
+        Checked { findings: seen.findings, counts, responses }
     }
 }
 

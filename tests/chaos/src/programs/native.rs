@@ -1,5 +1,6 @@
 //! The programs that use the Rust client.
 
+use super::compactions::Compaction;
 use super::observations::{Contents, Shared};
 use super::{HOLDERS, STEP_INTERVAL, TIMEOUT, Tasks};
 use crate::checks::{Finding, HEAL_TIMEOUT};
@@ -25,10 +26,10 @@ pub(super) async fn start(shared: &Arc<Shared>, endpoints: &[String], tasks: &mu
     let Tasks { watching, working } = tasks;
     for number in 0..endpoints.len() {
         let client = client(number);
-        let watch = open_watch(shared, &client, number, Some(HEAL_TIMEOUT))
+        let opened = open_watch(shared, &client, number, Some(HEAL_TIMEOUT))
             .await
             .map_err(|error| format!("cannot open a watch: {error}"))?;
-        watching.spawn(keep_watching(shared.clone(), client, number, watch));
+        watching.spawn(keep_watching(shared.clone(), client, number, opened));
     }
     for number in 0..HOLDERS {
         let (shared, client) = (shared.clone(), client(number));
@@ -80,28 +81,35 @@ fn to_change(change: v1::Change) -> events::Change {
 
 /// Records a finding unless a fault can explain the error.
 pub(super) fn record_error(shared: &Shared, context: &str, error: &Error) {
-    // Leases expire, history is compacted, and a full disk rejects puts while another node is offline.
-    let expected = [ErrorCode::NotFound, ErrorCode::RevisionCompacted, ErrorCode::QuotaExceeded];
+    // Leases expire, and a full disk rejects puts while another node is offline.
+    let expected = [ErrorCode::NotFound, ErrorCode::QuotaExceeded];
     if !error.is_temporary() && error.code().is_none_or(|code| !expected.contains(&code)) {
         shared.seen().findings.push(Finding::new("ANSWER", format!("{context}: {error}")));
     }
 }
 
+/// A watch, and the time at which it was requested.
+type Opened = (Watch, u64);
+
 /// Opens and registers a watch of the changes from now on. Retries until `limit` after the start of the round, because
 /// on a busy machine a newly split partition may not be ready within one request timeout.
-async fn open_watch(shared: &Shared, client: &Client, number: usize, limit: Option<Duration>) -> Result<Watch, Error> {
+async fn open_watch(shared: &Shared, client: &Client, number: usize, limit: Option<Duration>) -> Result<Opened, Error> {
     let ranges = shared.prefixes.iter().map(prefix).collect();
     let request = v1::WatchRequest { ranges, previous: true, progress_ms: 200, ..v1::WatchRequest::default() };
     loop {
-        match client.watch_by(request.clone()).await {
-            Err(error)
-                if (error.is_temporary() || is_compacted(&error))
-                    && limit.is_none_or(|limit| shared.started.elapsed() < limit) =>
-            {
-                sleep(STEP_INTERVAL).await;
+        let opened_ns = shared.now_ns();
+        let error = match client.watch_by(request.clone()).await {
+            Ok(watch) => {
+                shared.add_watch(number, &shared.prefixes, watch.revision());
+                return Ok((watch, opened_ns));
             }
-            opened => return opened.inspect(|watch| shared.add_watch(number, &shared.prefixes, watch.revision())),
+            Err(error) => error,
+        };
+        record_compaction(shared, number, opened_ns, 0, &error);
+        if !(error.is_temporary() || is_compacted(&error)) || limit.is_some_and(|it| shared.started.elapsed() >= it) {
+            return Err(error);
         }
+        sleep(STEP_INTERVAL).await;
     }
 }
 
@@ -109,12 +117,20 @@ fn is_compacted(error: &Error) -> bool {
     error.code() == Some(ErrorCode::RevisionCompacted)
 }
 
-/// Replaces the watch whenever it has fallen behind the retained history, or has read from a rebuilt replica (WATCH-6).
-async fn keep_watching(shared: Arc<Shared>, client: Client, number: usize, watch: Watch) {
-    let mut error = follow(&shared, number, watch).await;
+/// Records a watch's error if it is `REVISION_COMPACTED`.
+fn record_compaction(shared: &Shared, watch: usize, opened_ns: u64, progress: u64, error: &Error) {
+    if is_compacted(error) {
+        let (failed_ns, response) = (shared.now_ns(), error.to_string());
+        shared.seen().compactions.push(Compaction { watch, opened_ns, failed_ns, progress, response });
+    }
+}
+
+/// Replaces the watch whenever it ends with `REVISION_COMPACTED`. The checks decide whether that was justified.
+async fn keep_watching(shared: Arc<Shared>, client: Client, number: usize, opened: Opened) {
+    let mut error = follow(&shared, number, opened).await;
     while is_compacted(&error) {
         error = match open_watch(&shared, &client, number, None).await {
-            Ok(watch) => follow(&shared, number, watch).await,
+            Ok(opened) => follow(&shared, number, opened).await,
             Err(error) => error,
         };
     }
@@ -123,13 +139,16 @@ async fn keep_watching(shared: Arc<Shared>, client: Client, number: usize, watch
 }
 
 /// Records the watch's events, and returns the error that ends it.
-async fn follow(shared: &Shared, number: usize, mut watch: Watch) -> Error {
+async fn follow(shared: &Shared, number: usize, (mut watch, opened_ns): Opened) -> Error {
     loop {
         let (revision, changes) = match watch.next().await {
             Ok(Event::Changes { revision, changes }) => (revision, changes),
             Ok(Event::Progress(revision)) => (revision, Vec::new()),
             Ok(Event::Interrupted(_)) => continue,
-            Err(error) => return error,
+            Err(error) => {
+                record_compaction(shared, number, opened_ns, watch.revision(), &error);
+                return error;
+            }
         };
         for change in changes.iter().filter(|change| change.expired) {
             shared.record_expiry(&change.key);
@@ -169,8 +188,9 @@ async fn hold(shared: &Shared, client: &Client, turn: usize) -> Result<(), Error
 }
 
 async fn put_expiring(shared: &Shared, client: &Client, number: u64) -> Result<(), Error> {
-    let key = shared.new_expiring_key(number, KEY_TTL);
+    let (key, started_ns) = (shared.new_expiring_key(number, KEY_TTL), shared.now_ns());
     let revision = client.put(&key, "v").ttl(KEY_TTL).await?;
+    shared.seen().timed_writes.push((started_ns, revision));
     shared.record_write(revision, key.as_bytes(), b"v");
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Records what the programs of a round observe.
 
+use super::compactions::Compaction;
 use crate::checks::Finding;
 use mareedb_history::check::{events, locks};
 use std::collections::BTreeMap;
@@ -15,6 +16,14 @@ pub(super) struct Backup {
     pub contents: Contents,
 }
 
+impl Backup {
+    /// Returns the workload's keys, without those of the programs.
+    pub fn into_workload(mut self, shared: &Shared) -> Contents {
+        self.contents.retain(|key, _| key.starts_with(shared.prefixes[0].as_bytes()));
+        self.contents
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Observations {
     pub watches: BTreeMap<usize, events::Watch>,
@@ -22,12 +31,17 @@ pub(super) struct Observations {
     ended_watches: Vec<events::Watch>,
     /// Descriptions of the etcd watches that a node has cancelled.
     pub cancellations: Vec<String>,
+    pub compactions: Vec<Compaction>,
+    /// The start time and revision of each native put with a TTL.
+    pub timed_writes: Vec<(u64, u64)>,
     pub writes: Vec<events::Change>,
     pub holds: Vec<locks::Hold>,
     /// The earliest time at which each key may expire, in ns since the start.
     earliest_expiry_ns: BTreeMap<Vec<u8>, u64>,
     pub expirations: Vec<locks::Expiry>,
     pub backups: Vec<Backup>,
+    /// The errors of the backups that did not complete.
+    pub backup_errors: Vec<String>,
     pub findings: Vec<Finding>,
 }
 
@@ -40,6 +54,9 @@ impl Observations {
 
 /// The state that the programs share.
 pub(super) struct Shared {
+    pub label: String,
+    /// Whether the round's keys are in the etcd key space.
+    pub uses_etcd: bool,
     /// The key prefixes of the round's workload and of the programs.
     pub prefixes: [String; 2],
     pub started: Instant,
@@ -49,9 +66,16 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    pub fn new(label: &str) -> Shared {
+    pub fn new(label: &str, uses_etcd: bool) -> Shared {
         let prefixes = [format!("{label}/"), format!("programs-{label}/")];
-        Shared { prefixes, started: Instant::now(), seen: Mutex::default(), progress: watch::Sender::new(()) }
+        Shared {
+            label: label.to_owned(),
+            uses_etcd,
+            prefixes,
+            started: Instant::now(),
+            seen: Mutex::default(),
+            progress: watch::Sender::new(()),
+        }
     }
 
     pub fn seen(&self) -> MutexGuard<'_, Observations> {
@@ -145,7 +169,9 @@ impl Shared {
     /// Waits until all watches have reached `revision`.
     pub async fn await_watches(&self, revision: u64) {
         let mut progress = self.progress.subscribe();
-        while self.seen().watches.values().any(|watch| watch.progress() < revision) {
+        // This runs for each message, so it must not scan all earlier ones.
+        let is_behind = |watch: &events::Watch| watch.messages.last().map_or(watch.from, |last| last.0) < revision;
+        while self.seen().watches.values().any(is_behind) {
             let _ = progress.changed().await;
         }
     }

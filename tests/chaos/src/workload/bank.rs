@@ -106,7 +106,7 @@ impl Worker {
         self.record(call, &request, true, |worker, reply| match reply {
             Reply::Txn { revision, .. } => {
                 lock(&worker.workload.banks).insert(generation, State::Open);
-                Some(Response::Written { revision: Some(revision) })
+                Some(Response::Written { revision: Some(*revision) })
             }
             _ => None,
         })
@@ -148,13 +148,14 @@ impl Worker {
             let read = Request::Txn(Vec::new(), gets.collect());
             // Nothing was written yet, so a failure here has no effect.
             let reply = self.client.send(&read, false).await;
-            let Reply::Txn { read, .. } = reply.map_err(no_effect_yet)? else {
-                return Err(malformed());
+            let read = match reply.map_err(no_effect_yet)? {
+                Reply::Txn { read, .. } => read,
+                other => return Err(malformed(&other)),
             };
             let [Some(payer), Some(payee)] = &read[..] else {
-                return Err(Failure::Malformed(format!("an account of an open bank is missing: {keys:?}")));
+                return Err(Failure::Malformed(format!("an account of an open bank is missing: {keys:?}: {read:?}")));
             };
-            let money = |text: &str| text.parse::<i64>().map_err(|_| malformed());
+            let money = |text: &str| text.parse::<i64>().map_err(|_| malformed(&read));
             let (has, gets) = (money(&payer.value)?, money(&payee.value)?);
             if has < amount {
                 return Err(Failure::NoEffect("NO_MONEY".to_owned()));
@@ -170,7 +171,7 @@ impl Worker {
                     return Ok(Response::Written { revision: Some(revision) });
                 }
                 Reply::Txn { .. } => {}
-                _ => return Err(malformed()),
+                other => return Err(malformed(&other)),
             }
         }
         Err(Failure::NoEffect("CONFLICT".to_owned()))

@@ -17,7 +17,7 @@ impl Worker {
         // Usually use an idempotency key, because this workload is meant to detect retries that are applied twice.
         let keyed = self.random.percent(80);
         self.record(call, &request, keyed, |_, reply| match reply {
-            Reply::Written(revision) => Some(Response::Incremented { value: None, revision: Some(revision) }),
+            Reply::Written(revision) => Some(Response::Incremented { value: None, revision: Some(*revision) }),
             _ => None,
         })
         .await

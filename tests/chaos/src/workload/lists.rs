@@ -57,7 +57,7 @@ impl Worker {
         let request = Request::Txn(Vec::new(), gets.collect());
         match self.client.send(&request, false).await? {
             Reply::Txn { read, revision, .. } => to_response(steps, &read, revision),
-            _ => Err(malformed()),
+            other => Err(malformed(&other)),
         }
     }
 
@@ -70,7 +70,7 @@ impl Worker {
             match self.client.send(&request, keyed).await? {
                 Reply::Txn { succeeded: true, revision, read } => return to_response(steps, &read, revision),
                 Reply::Txn { .. } => {}
-                _ => return Err(malformed()),
+                other => return Err(malformed(&other)),
             }
         }
         Err(Failure::NoEffect("CONFLICT".to_owned()))
@@ -84,13 +84,14 @@ impl Worker {
         let gets = keys.iter().map(|key| Step::Get((*key).to_owned()));
         let request = Request::Txn(Vec::new(), gets.collect());
         let reply = self.client.send(&request, false).await;
-        let Reply::Txn { read, .. } = reply.map_err(no_effect_yet)? else {
-            return Err(malformed());
+        let read = match reply.map_err(no_effect_yet)? {
+            Reply::Txn { read, .. } => read,
+            other => return Err(malformed(&other)),
         };
         let mut known = ListStates::new();
         for (key, item) in keys.into_iter().zip(read) {
             let state = match item {
-                Some(item) => (parse(&item.value).ok_or_else(malformed)?, item.revision),
+                Some(item) => (parse(&item.value).ok_or_else(|| malformed(&item))?, item.revision),
                 None => (Vec::new(), 0),
             };
             known.insert(key.to_owned(), state);
@@ -119,11 +120,11 @@ fn to_response(steps: &[MicroOp], read: &[Option<crate::client::Item>], revision
         results.push(match (step, read) {
             (MicroOp::Append { .. }, _) => None,
             (MicroOp::Read { .. }, None) => Some(Vec::new()),
-            (MicroOp::Read { .. }, Some(item)) => Some(parse(&item.value).ok_or_else(malformed)?),
+            (MicroOp::Read { .. }, Some(item)) => Some(parse(&item.value).ok_or_else(|| malformed(&item))?),
         });
     }
     if results.len() != steps.len() {
-        return Err(malformed());
+        return Err(malformed(&read));
     }
     Ok(Response::Lists { results, revision: Some(revision) })
 }

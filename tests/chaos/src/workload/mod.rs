@@ -24,7 +24,7 @@ const GENERATION: Duration = Duration::from_secs(2);
 /// Lifetime, in generations, of the set that spans a partition boundary.
 const LONG_SET_GENERATIONS: u64 = 5;
 /// Number of clients per node that the object counts below assume. The counts scale up with more clients.
-const DEFAULT_CLIENTS: u64 = 4;
+pub(crate) const DEFAULT_CLIENTS: u64 = 4;
 /// Number of objects of each kind in a generation.
 const REGISTERS: u64 = 10;
 const SETS: u64 = 2;
@@ -222,21 +222,22 @@ pub async fn open_bank(workload: Arc<Workload>, client: Client, random: Random, 
     Worker::new(workload, client, random).open_first_bank(limit).await
 }
 
-/// Reads all objects of the round. Returns those that could not be read within `limit`.
-pub async fn read_all(workload: Arc<Workload>, client: Client, random: Random, limit: Duration) -> Vec<String> {
-    let objects = std::mem::take(&mut *lock(&workload.objects));
-    let mut worker = Worker::new(workload, client, random);
+/// Reads objects of the round until none is left. Several clients may do so concurrently.
+///
+/// # Errors
+/// Returns the object that could not be read within `limit`, and its last failure.
+pub async fn read_all(workload: Arc<Workload>, client: Client, random: Random, limit: Duration) -> Result<(), String> {
+    let next = || lock(&workload.objects).pop_first();
+    let mut worker = Worker::new(workload.clone(), client, random);
     let started = Instant::now();
-    let mut unread = Vec::new();
-    for object in objects {
+    while let Some(object) = next() {
         while !worker.read(&object).await {
             if started.elapsed() > limit {
-                unread.push(format!("{object:?}"));
-                break;
+                return Err(format!("{object:?}: {:?}", worker.client.last_failure()));
             }
         }
     }
-    unread
+    Ok(())
 }
 
 impl Worker {
@@ -277,8 +278,15 @@ impl Worker {
             55..=64 => self.set().await,
             65..=76 => self.lists().await,
             77..=86 => self.counter().await,
-            _ => self.bank().await,
+            // Transfers conflict, so further clients would only wait for each other.
+            _ if self.is_among(2 * DEFAULT_CLIENTS) => self.bank().await,
+            _ => self.lists().await,
         }
+    }
+
+    /// Decides whether to perform an operation that should occur only as often as with `clients` clients per node.
+    fn is_among(&mut self, clients: u64) -> bool {
+        self.workload.clients <= clients || self.random.below(self.workload.clients) < clients
     }
 
     /// Picks a random object name in the current generation. With the default number of clients there are `count`
@@ -315,11 +323,11 @@ impl Worker {
         call: Call,
         request: &Request,
         keyed: bool,
-        convert: impl FnOnce(&mut Worker, Reply) -> Option<Response>,
+        convert: impl FnOnce(&mut Worker, &Reply) -> Option<Response>,
     ) -> bool {
         let pending = self.start(call);
         let result = match self.client.send(request, keyed).await {
-            Ok(reply) => convert(self, reply).ok_or_else(malformed),
+            Ok(reply) => convert(self, &reply).ok_or_else(|| malformed(&reply)),
             Err(failure) => Err(failure),
         };
         self.finish(pending, result)
@@ -348,8 +356,8 @@ impl Worker {
 }
 
 /// Returns the failure for a reply of the wrong kind, or with a value that no client has written.
-fn malformed() -> Failure {
-    Failure::Malformed("the response has an unexpected type or value".to_owned())
+fn malformed(reply: &dyn std::fmt::Debug) -> Failure {
+    Failure::Malformed(format!("the response has an unexpected type or value: {reply:?}"))
 }
 
 /// Converts the failure of a read that precedes an operation's write. The operation cannot have taken effect yet.

@@ -1,6 +1,6 @@
 //! The register workload: put, get, delete and compare-and-swap on single keys.
 
-use super::{Object, REGISTERS, Worker, malformed};
+use super::{DEFAULT_CLIENTS, Object, REGISTERS, Worker, malformed};
 use crate::client::{Compare, Condition, Failure, Item, Reply, Request, Step};
 use mareedb_api::ErrorCode;
 use mareedb_history::{Call, Consistency, Response};
@@ -21,7 +21,10 @@ impl Worker {
                 None => self.get(&key, Consistency::Linearizable).await,
             },
             48..=70 => self.put(&key).await,
-            71..=74 if self.workload.truncates_uploads => self.put_truncated(&key).await,
+            // Each truncated upload opens a connection.
+            71..=74 if self.workload.truncates_uploads && self.is_among(DEFAULT_CLIENTS) => {
+                self.put_truncated(&key).await
+            }
             75..=79 => self.delete(&key).await,
             _ => self.swap(&key).await,
         }
@@ -35,12 +38,12 @@ impl Worker {
             let Reply::Items(items) = reply else {
                 return None;
             };
-            let item = items.into_iter().next();
+            let item = items.first();
             if consistency == Consistency::Linearizable {
-                worker.remember(&name, item.as_ref());
+                worker.remember(&name, item);
             }
-            let revision = item.as_ref().map(|item| item.revision);
-            let value = worker.workload.hide_lost(&name, item.map(|item| item.value));
+            let revision = item.map(|item| item.revision);
+            let value = worker.workload.hide_lost(&name, item.map(|item| item.value.clone()));
             Some(Response::Value { revision: revision.filter(|_| value.is_some()), value })
         })
         .await
@@ -66,7 +69,7 @@ impl Worker {
         let (name, mut planted) = (key.to_owned(), false);
         let result = self
             .record(call, &request, keyed, |worker, reply| {
-                let Reply::Written(revision) = reply else {
+                let Reply::Written(revision) = *reply else {
                     return None;
                 };
                 planted = worker.workload.plant_loss(&name, &value);
@@ -94,7 +97,7 @@ impl Worker {
         let call = Call::Delete { key: key.to_owned() };
         let keyed = self.pick_keyed();
         let name = key.to_owned();
-        self.record(call, &Request::Delete(name), keyed, |_, reply| match reply {
+        self.record(call, &Request::Delete(name), keyed, |_, reply| match *reply {
             Reply::Deleted(deleted, revision) => Some(Response::Deleted { deleted, revision }),
             _ => None,
         })
@@ -129,7 +132,7 @@ impl Worker {
         let swapped = match self.client.send(&request, keyed).await {
             Ok(Reply::Written(revision)) => Ok((true, Some(revision))),
             Ok(Reply::Txn { succeeded, revision, .. }) => Ok((succeeded, succeeded.then_some(revision))),
-            Ok(_) => Err(malformed()),
+            Ok(other) => Err(malformed(&other)),
             Err(Failure::NoEffect(code)) if code == ErrorCode::PreconditionFailed.as_str() => Ok((false, None)),
             Err(failure) => Err(failure),
         };

@@ -1,6 +1,6 @@
 //! The set workload. Each element is a key, and the set is read as a range.
 
-use super::{Object, SETS, Worker};
+use super::{DEFAULT_CLIENTS, Object, SETS, Worker};
 use crate::client::{Condition, Reply, Request};
 use mareedb_history::{Call, Consistency, Response};
 
@@ -10,7 +10,8 @@ fn prefix(set: &str) -> String {
 
 impl Worker {
     pub(super) async fn set(&mut self) -> bool {
-        let set = if self.workload.has_partitions && self.random.percent(60) {
+        // Each read returns the whole set, so the cost of the long-lived one grows with the square of its rate.
+        let set = if self.workload.has_partitions && self.random.percent(60) && self.is_among(DEFAULT_CLIENTS) {
             self.workload.long_set(self.generation)
         } else {
             self.name("s", SETS)
@@ -41,7 +42,7 @@ impl Worker {
         let request = Request::Put(key, element.to_string(), Condition::None);
         let keyed = self.pick_keyed();
         self.record(call, &request, keyed, |_, reply| match reply {
-            Reply::Written(revision) => Some(Response::Written { revision: Some(revision) }),
+            Reply::Written(revision) => Some(Response::Written { revision: Some(*revision) }),
             _ => None,
         })
         .await

@@ -61,7 +61,7 @@ pub(super) async fn start(shared: &Arc<Shared>, addrs: &[SocketAddr], tasks: &mu
 
 impl Client {
     fn kv(&self) -> KvClient<Channel> {
-        KvClient::new(self.channel.clone())
+        KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
     fn leases(&self) -> LeaseClient<Channel> {

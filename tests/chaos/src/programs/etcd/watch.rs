@@ -92,7 +92,8 @@ impl Watcher {
         let mut request =
             tonic::Request::new(requests.map(|request| pb::WatchRequest { request_union: Some(request) }));
         request.metadata_mut().insert("hasleader", tonic::metadata::MetadataValue::from_static("true"));
-        let mut responses = WatchClient::new(self.client.channel.clone()).watch(request).await?.into_inner();
+        let mut client = WatchClient::new(self.client.channel.clone()).max_decoding_message_size(usize::MAX);
+        let mut responses = client.watch(request).await?.into_inner();
         loop {
             let response = timeout(TIMEOUT, responses.message()).await.unwrap_or(Ok(None))?;
             match response.ok_or_else(|| Status::unavailable("the stream has ended or stalled"))? {

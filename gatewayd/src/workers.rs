@@ -3,6 +3,8 @@
 //! Each worker has its own single-threaded runtime and its own rings, so a request stays on one thread from its socket
 //! to its response. The main thread keeps Raft's traffic, which client load therefore cannot delay.
 
+use futures::FutureExt;
+use futures::future::RemoteHandle;
 use mareedb_ipc::{DaemonError, ExitCode};
 use parking_lot::Mutex;
 use std::cell::Cell;
@@ -30,11 +32,30 @@ const JOINED_BYTES_MAX: usize = 1 << 10;
 
 thread_local! {
     static CURRENT: Cell<Option<usize>> = const { Cell::new(None) };
+    static IS_BESIDE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Returns the number of the worker that runs the caller, or `None` on any other thread.
+/// Returns the number of the worker for which the caller runs, or `None` on any other thread.
 pub(crate) fn current() -> Option<usize> {
     CURRENT.get()
+}
+
+/// Returns whether the caller runs [`beside`] its worker.
+pub(crate) fn is_beside() -> bool {
+    IS_BESIDE.get()
+}
+
+/// Runs `work` on a thread of its own, with the caller's runtime and rings, so that it may compute for long without
+/// yielding. Dropping the result cancels it.
+pub(crate) fn beside<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> RemoteHandle<T> {
+    let (worker, runtime, (work, result)) = (current(), Handle::current(), work.remote_handle());
+    tokio::task::spawn_blocking(move || {
+        let before = (CURRENT.replace(worker), IS_BESIDE.replace(true));
+        runtime.block_on(work);
+        CURRENT.set(before.0);
+        IS_BESIDE.set(before.1);
+    });
+    result
 }
 
 /// The time at which a worker's loop last ran.
@@ -148,7 +169,7 @@ impl Workers {
         };
         worker.connections.fetch_add(1, Ordering::Relaxed);
         let counted = Counted(worker.connections.clone());
-        tasks.spawn_on(futures::FutureExt::map(connection, move |()| drop(counted)), &worker.runtime);
+        tasks.spawn_on(connection.map(move |()| drop(counted)), &worker.runtime);
     }
 
     /// Returns the time by which the loop of every worker had last run.
@@ -296,6 +317,28 @@ mod tests {
         workers.stop();
         client.write_u8(2).await.unwrap();
         assert_eq!((first, stream.read_u8().await.unwrap()), (1, 2));
+    }
+
+    /// ETCD-31
+    #[tokio::test]
+    async fn work_beside_a_worker_does_not_block_it_and_ends_with_its_caller() {
+        let workers = start(2);
+        let caller = workers.workers[1].runtime.spawn(async {
+            let ((unblock, blocked), (report, reported)) = (std::sync::mpsc::channel::<()>(), oneshot::channel());
+            let (held, released) = oneshot::channel::<()>();
+            let result = beside(async move {
+                let _held = held;
+                report.send((current(), is_beside())).unwrap();
+                blocked.recv().unwrap();
+                pending::<()>().await;
+            });
+            assert_eq!((reported.await.unwrap(), is_beside()), ((Some(1), true), false));
+            unblock.send(()).unwrap();
+            drop(result);
+            released.await.unwrap_err();
+        });
+        caller.await.unwrap();
+        workers.stop();
     }
 
     #[tokio::test]

@@ -509,6 +509,8 @@ impl Grant {
             | EtcdRequest::Revoke { restriction, .. }
             | EtcdRequest::RevokeWithin { restriction, .. } => self.missing_lease_permission(restriction.as_ref()),
             EtcdRequest::Grant { .. } | EtcdRequest::Compact(_) => self.missing_permission(Requirement::EtcdAnyWrite),
+            // A gateway packs steps only after it has authorized them.
+            EtcdRequest::PackedSteps { .. } => Some("execute steps whose keys have not been checked".into()),
             EtcdRequest::Renew(_) => Some("renew etcd leases for other callers".into()),
             EtcdRequest::ExpireWithin { .. } | EtcdRequest::ExpireWithinShare { .. } => {
                 Some("expire etcd leases".into())

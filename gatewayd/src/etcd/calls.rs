@@ -4,7 +4,6 @@ use super::decoder::{DecodeError, TXN};
 use super::format::{Format, Reply};
 use super::nested_txn;
 use crate::auth::Caller;
-use crate::limits::offloading::offload;
 use crate::pipeline::{Operation, operation as op};
 use crate::router::Router;
 use crate::service::etcd::{Delivery, EtcdError, EtcdService, Listed, Part};
@@ -145,11 +144,7 @@ fn txn<'a>(
     deadline: Instant,
 ) -> BoxFuture<'a, Result<Listed<Reply>, EtcdError>> {
     Box::pin(async move {
-        let request = match nested_txn::is_wide(&message) {
-            true => Box::pin(offload(move || nested_txn::decode(message))).await,
-            false => nested_txn::decode(message),
-        };
-        let request = request.map_err(DecodeError::Malformed)?;
+        let request = nested_txn::decode(message).map_err(DecodeError::Malformed)?;
         Ok(service.serve_txn(caller, request, Streamed, deadline).await?.map(reply))
     })
 }

@@ -5,7 +5,8 @@ use super::{Format, json};
 use crate::grpc::PREFIX_BYTES;
 use crate::grpc::decompression::{Encoding, decompress};
 use crate::limits::decoding::REQUEST_LIMIT;
-use crate::limits::memory::SMALL_BYTES;
+use crate::limits::memory::{ELEMENT_BYTES, SMALL_BYTES};
+use crate::limits::offloading::offload;
 use crate::rest::convert;
 use crate::service::etcd::EtcdError;
 use bytes::{Bytes, BytesMut};
@@ -16,10 +17,9 @@ use tonic::Code;
 pub const TXN: &str = "/etcdserverpb.KV/Txn";
 /// The methods whose request has one range of keys.
 const RANGES: [&str; 3] = ["/etcdserverpb.KV/Range", "/etcdserverpb.KV/DeleteRange", "/etcdserverpb.KV/RangeStream"];
-/// The memory of a condition or an operation as a message, a step and a result.
-const ELEMENT_BYTES: usize = 512;
-/// The most conditions and operations in a transaction, which bounds its memory in storaged on every member.
-const ELEMENTS_MAX: usize = 1 << 17;
+/// The JSON that a transaction may have for each element that it may have. Field names make it several times as large
+/// as its message.
+const JSON_ELEMENT_BYTES: usize = 64;
 
 /// The reason why a request was not decoded.
 #[derive(Debug, PartialEq, Eq)]
@@ -44,12 +44,27 @@ impl From<DecodeError> for EtcdError {
     }
 }
 
+/// Returns the memory that a message needs beyond its own bytes once it is decoded.
+fn measure(method: &str, message: &[u8], elements_max: usize) -> Result<usize, DecodeError> {
+    let mut size = Size::default();
+    if method == TXN {
+        size.add_txn(message, elements_max, DEPTH_MAX).ok_or(DecodeError::TooManyOperations)?;
+    } else if REQUEST_LIMIT.is_exceeded_by(message) {
+        return Err(DecodeError::Malformed(format!("it has more than {} elements", REQUEST_LIMIT.max)));
+    } else if message.len() > SMALL_BYTES && RANGES.contains(&method) {
+        size.add_key(message, nested_txn::KEY);
+    }
+    Ok(size.elements * ELEMENT_BYTES + size.key_bytes)
+}
+
 /// Decodes the request body of one call.
 pub struct Decoder {
     format: Format,
     method: &'static str,
     encoding: Option<Encoding>,
     message_bytes_max: usize,
+    /// The maximum size of a message before it is converted from JSON.
+    encoded_bytes_max: usize,
     elements_max: usize,
     buffer: BytesMut,
     objects: json::ObjectScanner,
@@ -61,15 +76,32 @@ impl Decoder {
     /// Creates a decoder for the requests of `method`, which must be one of [`json::methods`].
     pub fn new(format: Format, method: &'static str, encoding: Option<Encoding>, message_bytes_max: usize) -> Decoder {
         let (buffer, objects) = Default::default();
-        let elements_max = REQUEST_LIMIT.max;
-        Decoder { format, method, encoding, message_bytes_max, elements_max, buffer, objects, element_bytes: 0 }
+        let (encoded_bytes_max, elements_max, element_bytes) = (message_bytes_max, REQUEST_LIMIT.max, 0);
+        Decoder {
+            format,
+            method,
+            encoding,
+            message_bytes_max,
+            encoded_bytes_max,
+            elements_max,
+            buffer,
+            objects,
+            element_bytes,
+        }
     }
 
-    /// Allows as many elements in a transaction as fit in a budget for requests. One request may take three quarters of
-    /// that, and each of its bytes stands for two in memory.
-    pub(super) fn within_budget(self, request_bytes: usize) -> Decoder {
-        let elements_max = (2 * (request_bytes / 4 * 3) / ELEMENT_BYTES).clamp(REQUEST_LIMIT.max, ELEMENTS_MAX);
-        Decoder { elements_max, ..self }
+    /// Raises the limit on the conditions and operations of a transaction.
+    pub(super) fn with_elements_max(mut self, elements_max: usize) -> Decoder {
+        self.elements_max = self.elements_max.max(elements_max);
+        if self.format == Format::Json && self.method == TXN {
+            self.encoded_bytes_max = self.encoded_bytes_max.max(self.elements_max * JSON_ELEMENT_BYTES);
+        }
+        self
+    }
+
+    /// Returns the maximum size of a message in the body.
+    pub(super) fn encoded_bytes_max(&self) -> usize {
+        self.encoded_bytes_max
     }
 
     /// Appends a part of the body.
@@ -110,23 +142,24 @@ impl Decoder {
             Format::Json => self.next_json()?,
         };
         if let Some(message) = &message {
-            let mut size = Size::default();
-            if self.method == TXN {
-                size.add_txn(message, self.elements_max, DEPTH_MAX).ok_or(DecodeError::TooManyOperations)?;
-            } else if REQUEST_LIMIT.is_exceeded_by(message) {
-                return Err(DecodeError::Malformed(format!("it has more than {} elements", REQUEST_LIMIT.max)));
-            } else if message.len() > SMALL_BYTES && RANGES.contains(&self.method) {
-                size.add_key(message, nested_txn::KEY);
-            }
-            self.element_bytes = size.elements * ELEMENT_BYTES + size.key_bytes;
+            self.element_bytes = measure(self.method, message, self.elements_max)?;
         }
         Ok(message)
     }
 
-    /// Returns [`Decoder::next_message`], but parses large JSON on another thread. This is not cancellation safe.
+    /// Returns [`Decoder::next_message`], but parses large JSON and measures a wide transaction on another thread. This
+    /// is not cancellation safe.
     pub(super) async fn next_offloaded(&mut self) -> Result<Option<Bytes>, DecodeError> {
         if self.format == Format::Grpc {
-            return self.next_message();
+            let Some(message) = self.next_grpc()? else { return Ok(None) };
+            let (method, elements_max) = (self.method, self.elements_max);
+            self.element_bytes = if method == TXN && nested_txn::is_wide(&message) {
+                let message = message.clone();
+                Box::pin(offload(move || measure(method, &message, elements_max))).await?
+            } else {
+                measure(method, &message, elements_max)?
+            };
+            return Ok(Some(message));
         }
         let mut moved = Decoder { buffer: take(&mut self.buffer), objects: take(&mut self.objects), ..*self };
         let message;
@@ -162,12 +195,15 @@ impl Decoder {
     }
 
     fn next_json(&mut self) -> Result<Option<Bytes>, DecodeError> {
-        let allowed = &self.buffer[..self.buffer.len().min(self.message_bytes_max)];
+        let bytes_max = self.encoded_bytes_max;
+        let allowed = &self.buffer[..self.buffer.len().min(bytes_max)];
         match self.objects.find_end(allowed).map_err(DecodeError::Malformed)? {
-            Some(end) => json::parse_request(self.method, &self.buffer.split_to(end))
-                .map(|message| Some(message.into()))
-                .map_err(DecodeError::Malformed),
-            None if self.buffer.len() > self.message_bytes_max => Err(DecodeError::TooLarge),
+            Some(end) => match json::parse_request(self.method, &self.buffer.split_to(end)) {
+                Ok(message) if message.len() > self.message_bytes_max => Err(DecodeError::TooLarge),
+                Ok(message) => Ok(Some(message.into())),
+                Err(reason) => Err(DecodeError::Malformed(reason)),
+            },
+            None if self.buffer.len() > bytes_max => Err(DecodeError::TooLarge),
             None => Ok(None),
         }
     }
@@ -215,10 +251,23 @@ mod tests {
 
     #[test]
     fn a_transaction_is_wide_because_of_its_operations_and_not_its_values() {
-        let flood = pb::TxnRequest { success: vec![pb::RequestOp::default(); 2_000], ..Default::default() };
+        let flood = pb::TxnRequest { success: vec![pb::RequestOp::default(); 5_000], ..Default::default() };
         let put = pb::PutRequest { value: flood.encode_to_vec().into(), ..Default::default() };
         let is_wide = |request| nested_txn::is_wide(&txn_of(request).encode_to_vec());
         assert_eq!([Request::RequestPut(put), Request::RequestTxn(flood)].map(is_wide), [false, true]);
+    }
+
+    #[test]
+    fn the_json_of_a_transaction_may_grow_with_its_elements() {
+        let decode = |elements_max, operations| {
+            let mut decoder = Decoder::new(Format::Json, TXN, None, 1 << 20).with_elements_max(elements_max);
+            let operations = vec![r#"{"request_txn": {}}"#; operations].join(",");
+            decoder.push(format!(r#"{{"success":[{operations}]}}"#).as_bytes());
+            decoder.next_message().map(|message| message.unwrap().len())
+        };
+        assert_eq!(decode(100_000, 100_000), Ok(400_000));
+        assert_eq!(decode(100_000, 100_001), Err(DecodeError::TooManyOperations));
+        assert_eq!(decode(20_000, 100_000), Err(DecodeError::TooLarge));
     }
 
     #[test]

@@ -61,7 +61,7 @@ impl<'a> Exchange<'a> {
         let encoding = Encoding::take(request.headers_mut());
         let router = &self.api.router;
         Decoder::new(self.format, self.call.method, encoding, router.body_bytes_max())
-            .within_budget(router.budgets.requests)
+            .with_elements_max(router.budgets.txn_elements)
     }
 
     /// Checks that the node has a leader if the client requires one, and that the caller may use the operation. A call
@@ -94,10 +94,19 @@ impl<'a> Exchange<'a> {
 
     /// Executes a unary call.
     pub(super) async fn execute(&self, handler: UnaryHandler, message: Bytes) -> Result<Listed<Reply>, EtcdError> {
-        let bytes = message.len() as u64;
+        let (bytes, deadline) = (message.len(), self.deadlines.execution(Instant::now()));
+        self.await_execution(bytes, handler(&self.api.service, &self.auth.caller, message, deadline)).await
+    }
+
+    /// Awaits the handler of a request that has `bytes`.
+    pub(super) async fn await_execution(
+        &self,
+        bytes: usize,
+        handler: impl Future<Output = Result<Listed<Reply>, EtcdError>>,
+    ) -> Result<Listed<Reply>, EtcdError> {
+        let bytes = bytes as u64;
         let is_oversized = bytes > self.api.router.config.limits.request_bytes_max;
-        let deadline = self.deadlines.execution(Instant::now());
-        match self.unless_leaderless(handler(&self.api.service, &self.auth.caller, message, deadline)).await {
+        match self.unless_leaderless(handler).await {
             Err(EtcdError::TooLarge) if is_oversized => Err(EtcdError::MessageTooLarge),
             Err(EtcdError::NoSpace) => {
                 Box::pin(self.api.service.on_put_rejected(bytes)).await;

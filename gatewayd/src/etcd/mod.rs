@@ -20,6 +20,7 @@ mod streamed;
 mod unary;
 mod unsupported;
 mod watch_reply;
+mod wide;
 
 pub use calls::UnaryCall;
 pub use exchange::CallOptions;

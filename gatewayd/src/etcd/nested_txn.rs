@@ -1,7 +1,6 @@
 //! Measures and decodes a transaction, which may be nested more deeply than prost allows.
 
 use crate::limits::decoding::delimited_fields;
-use crate::service::etcd::INLINE_ELEMENTS_MAX;
 use bytes::{Buf, Bytes};
 use mareedb_api::etcd as pb;
 use pb::request_op::Request;
@@ -10,6 +9,8 @@ use prost::encoding::{self, DecodeContext, WireType, decode_key};
 
 /// The maximum nesting depth. Each level but the last uses up one of etcd's 128 operations.
 pub(super) const DEPTH_MAX: usize = 129;
+/// A transaction with more conditions and operations is wide.
+const INLINE_ELEMENTS_MAX: usize = 4096;
 /// The field numbers of `TxnRequest`.
 const COMPARE: u32 = 1;
 const SUCCESS: u32 = 2;
@@ -60,7 +61,7 @@ impl Size {
     }
 }
 
-/// Returns whether an encoded transaction is too wide to be decoded on a worker.
+/// Returns whether an encoded transaction is too wide to be executed on a worker.
 pub(super) fn is_wide(txn: &[u8]) -> bool {
     txn.len() / 2 > INLINE_ELEMENTS_MAX && Size::default().add_txn(txn, INLINE_ELEMENTS_MAX, DEPTH_MAX).is_none()
 }
@@ -102,6 +103,12 @@ fn merge_txn(txn: &mut pb::TxnRequest, mut rest: Bytes, depth: usize) -> Result<
             };
             merge_txn(&mut nested, contents, depth)?;
             op.request = Some(Request::RequestTxn(nested));
+        }
+        // A list has room for at least four elements, but its memory is counted by those that it has.
+        if let Some(Request::RequestTxn(nested)) = &mut op.request {
+            nested.compare.shrink_to_fit();
+            nested.success.shrink_to_fit();
+            nested.failure.shrink_to_fit();
         }
         if branch == SUCCESS { txn.success.push(op) } else { txn.failure.push(op) }
     }

@@ -96,11 +96,18 @@ enum Framing {
 }
 
 impl Framing {
-    async fn template(self, method: &str, reply: Reply, lists: &mut Lists) -> Result<Template, EtcdError> {
+    async fn template(self, method: &'static str, reply: Reply, lists: &mut Lists) -> Result<Template, EtcdError> {
         let sizes = if self == Framing::Message { lists.measure().await? } else { Vec::new() };
-        let (mut framed, mut out) = (Vec::new(), Template::default());
+        let mut framed = Vec::new();
         reply.append_to(&mut framed);
-        let message = &framed[PREFIX_BYTES..];
+        drop(reply);
+        // Only the response to a wide transaction is large without its lists.
+        convert(framed.len(), move || self.cut(method, &framed[PREFIX_BYTES..], sizes)).await
+    }
+
+    /// Makes the template of an encoded response whose lists have `sizes`.
+    fn cut(self, method: &str, message: &[u8], sizes: Vec<u64>) -> Result<Template, EtcdError> {
+        let mut out = Template::default();
         if self == Framing::Json {
             out.gaps = json::print_response(method, message, &mut out.bytes);
             return Ok(out);

@@ -4,7 +4,7 @@ use super::calls::UnaryHandler;
 use super::decoder::{DecodeError, TXN};
 use super::format::Reply;
 use super::measurement::measure;
-use super::{Exchange, Format, Response};
+use super::{Exchange, Format, Response, nested_txn};
 use crate::limits::byte_budget::{Metered, RequestCapacity};
 use crate::limits::memory::SMALL_BYTES;
 use crate::limits::request_queue::Need;
@@ -21,9 +21,6 @@ use mareedb_api::ApiError;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// Large lists are streamed, so a transaction's response that exceeds this size has thousands of results.
-const WIDE_RESPONSE_BYTES: usize = 128 << 10;
 
 /// Converts the error of a [`Metered`] body.
 fn body_error(status: tonic::Status) -> EtcdError {
@@ -51,7 +48,11 @@ impl Exchange<'_> {
             let mut expected_bytes = 0;
             loop {
                 let room = self.wait_for_room(kind, expected_bytes, deadline).await?.filter(|_| expected_bytes > 0);
-                let Listed { message: reply, lists } = self.execute(handler, message.clone()).await?;
+                let Listed { message: reply, lists } = if self.call.method == TXN && nested_txn::is_wide(&message) {
+                    Box::pin(self.execute_wide(handler, message.clone(), capacity.clone())).await?
+                } else {
+                    self.execute(handler, message.clone()).await?
+                };
                 if let Some(lists) = lists {
                     drop(room);
                     // Boxed, because it would make the future of every call larger.
@@ -100,7 +101,7 @@ impl Exchange<'_> {
             // A compressed message is larger than its body.
             let held = received.max(found.as_ref().map_or(0, Bytes::len));
             let expected = match decoder.announced_bytes().or(length) {
-                Some(bytes) => bytes.min(router.body_bytes_max()),
+                Some(bytes) => bytes.min(decoder.encoded_bytes_max()),
                 None if found.is_none() && received > SMALL_BYTES => router.body_bytes_max(),
                 None => 0,
             };
@@ -158,10 +159,7 @@ impl Exchange<'_> {
             encoded
         };
         let room = room.filter(|room| room.covers(2 * bytes));
-        let (encoded, room) = if format == Format::Grpc && method == TXN && bytes > WIDE_RESPONSE_BYTES {
-            // The capacity of the request covers its results until they are encoded.
-            convert(bytes, move || (encode(), room)).await
-        } else if format == Format::Grpc || bytes <= SMALL_BYTES {
+        let (encoded, room) = if format == Format::Grpc || bytes <= SMALL_BYTES {
             (encode(), room)
         } else {
             // The other thread holds the capacity, because it continues if the client cancels the call.

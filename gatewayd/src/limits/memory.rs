@@ -17,6 +17,10 @@ pub(crate) const SMALL_BYTES: usize = 64 << 10;
 const WAITING_REQUESTS: usize = 2_500;
 /// An upper bound on the size of an item's numbers and field names in any encoding.
 pub(crate) const ITEM_OVERHEAD_BYTES: usize = 128;
+/// The memory of a condition or an operation of an etcd transaction as a message, a step and a result.
+pub(crate) const ELEMENT_BYTES: usize = 512;
+/// The most conditions and operations that etcd admits in its 1.5 MiB. An empty transaction takes 4 bytes.
+const ETCD_ELEMENTS_MAX: usize = (1536 << 10) / 4;
 
 /// Returns the memory to reserve for data, which may be sent in base64.
 pub(crate) const fn with_encoding(bytes: usize) -> usize {
@@ -58,6 +62,8 @@ pub(crate) struct Budgets {
     pub(crate) sorts: usize,
     /// The largest page, which may be a single item.
     pub(crate) largest_page: usize,
+    /// The number of conditions and operations in an etcd transaction.
+    pub(crate) txn_elements: usize,
 }
 
 impl Budgets {
@@ -72,8 +78,12 @@ impl Budgets {
             (body_bytes_max(config), size(limits.value_bytes_max + etcd_key_bytes_max(limits)).max(PAGE_BYTES));
         let event = body.max(PAGE_BYTES);
         let first_window = u32::try_from(own / 12 / WAITING_REQUESTS).unwrap_or(u32::MAX).clamp(8 << 10, 64 << 10);
+        let requests = (own / 12).clamp(2 * body, 16 * body);
+        // Large requests may take three quarters of their budget, in which each byte stands for two in memory. One that
+        // takes all of that runs alone, so it may also use the memory that the budget's upper bound has left over.
+        let txn_elements = 2 * (requests.max(own / 12) / 4 * 3) / ELEMENT_BYTES;
         Budgets {
-            requests: (own / 12).clamp(2 * body, 16 * body),
+            requests,
             waiting_requests: own / 12,
             first_window,
             stream_window: (4 * first_window).max(64 << 10),
@@ -85,6 +95,11 @@ impl Budgets {
             pages: (own / 16).clamp(4 * page, 16 * page),
             sorts: (own / 12).max(4 * page),
             largest_page: page,
+            txn_elements: if limits.memory_bytes == 0 {
+                ETCD_ELEMENTS_MAX
+            } else {
+                txn_elements.min(ETCD_ELEMENTS_MAX)
+            },
         }
     }
 }
@@ -96,17 +111,19 @@ mod tests {
 
     #[test]
     fn all_budgets_and_their_copies_fit_beside_the_other_daemons() {
-        for memory in [STANDARD_BYTES, 700 << 20, 1 << 30, 64 << 30] {
+        for memory in [STANDARD_BYTES, 700 << 20, 1 << 30, 2 << 30, 64 << 30] {
             let mut config = Config::default();
             config.limits.memory_bytes = memory as u64;
             let workers = (memory / STANDARD_BYTES).min(8);
             config.server.gateway_workers = u32::try_from(workers).unwrap();
             let it = Budgets::of(&config);
-            let requests = 2 * it.requests + it.waiting_requests;
+            let requests =
+                (2 * it.requests).max(it.txn_elements * ELEMENT_BYTES + it.requests / 2) + it.waiting_requests;
             let responses = it.responses * 3 / 2 + it.streamed + it.pages + it.sorts;
             let watches = it.watches + 2 * WatchBudget::new(it.watches).message_bytes_max() + 2 * it.watch_feeds;
             let others = OTHERS_BYTES + size(config.ipc.worker_bytes()) * (workers - 1);
             assert!(others + requests + responses + watches <= memory, "{memory}: {it:?}");
+            assert_eq!(it.txn_elements == ETCD_ELEMENTS_MAX, memory >= 2 << 30, "{memory}: {it:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Offloads the conversion of large JSON documents and wide transactions to another thread.
+//! Offloads the conversion of large JSON documents and messages to another thread.
 //!
 //! A single thread serves all clients and relays all messages between nodes. JSON with megabytes of base64 takes tens
 //! of milliseconds, so a few dozen concurrent pages would make that thread miss its heartbeats.

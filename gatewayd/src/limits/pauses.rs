@@ -91,11 +91,15 @@ impl Pauses {
     pub fn check(&self) -> u64 {
         let now = uptime_us();
         let thread = workers::current().map_or(0, |worker| worker + 1);
-        let before = self.awake_us[thread].0.swap(now, Ordering::Relaxed);
+        let before = self.awake_us[thread].0.load(Ordering::Acquire);
         let since = |time| Duration::from_micros(now.saturating_sub(time));
         // If another thread has just recorded this pause, no connection that it admits has waited for long.
         if before > 0 && since(before) > PAUSE_MIN && since(self.last_end_us()) > PAUSE_MIN {
             self.record_pause(now, since(before));
+        }
+        // A thread beside a worker must not hide that worker's stall. If it sees this reading, it also sees the pause.
+        if !workers::is_beside() {
+            self.awake_us[thread].0.store(now, Ordering::Release);
         }
         now
     }

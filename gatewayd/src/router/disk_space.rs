@@ -153,10 +153,19 @@ impl DiskSpace {
     /// Returns the space that every member has for the history of a delete, or `None` if all stored data would fit. The
     /// history of very short keys can be several times as large as they are in a table.
     pub(crate) fn history_bytes_max(&self) -> Option<u64> {
+        self.scarce_bytes().map(|free| ALWAYS_ALLOWED_BYTES.max(free / 2))
+    }
+
+    /// Returns the space that every member has for copies of stored values, or `None` if all stored data would fit.
+    pub(crate) fn copied_bytes_max(&self) -> Option<u64> {
+        self.scarce_bytes().map(|free| free / 2)
+    }
+
+    /// Returns the least free space among the members that have less than four times their data.
+    fn scarce_bytes(&self) -> Option<u64> {
         let (local, reports) = (self.local(), self.reports.read());
         let spaces = reports.values().map(|report| report.estimate(local)).chain([local]);
-        let scarce = spaces.filter(|space| (1..space.used.saturating_mul(4)).contains(&space.free));
-        scarce.map(|space| ALWAYS_ALLOWED_BYTES.max(space.free / 2)).min()
+        spaces.filter(|space| (1..space.used.saturating_mul(4)).contains(&space.free)).map(|space| space.free).min()
     }
 
     /// Whether any member has less free space than its reserve for puts.

@@ -5,9 +5,13 @@ use crate::limits::sizes::{check_length, etcd_key_bytes_max};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::bounds::{ETCD_KEY_BYTES_MAX, OUTCOME_BYTES_MAX};
 use mareedb_config::{Limits, MESSAGE_EXTRA_BYTES};
-use mareedb_ipc::wire::stable::command::{SCALE_LEVEL, Txn};
-use mareedb_ipc::wire::stable::etcd::{EtcdRequest, Span, Step};
+use mareedb_ipc::wire::stable::command::{Op, OpResult, SCALE_LEVEL, Txn, TxnResult};
+use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, Span, Step};
+use mareedb_ipc::wire::stable::packed_steps;
 use std::fmt::Arguments;
+
+/// A transaction with more steps and conditions is packed. By default, only a nested one can have that many.
+const UNPACKED_ELEMENTS_MAX: usize = 512;
 
 /// Returns the maximum size of a key and its value together.
 fn pair_bytes_max(limits: &Limits) -> u64 {
@@ -41,7 +45,35 @@ pub(super) fn repeated_bytes(txn: &Txn, limits: &Limits) -> u64 {
     steps.iter().map(of_step).sum::<u64>().min(limits.request_bytes_max / 2)
 }
 
+/// Gives the results of packed steps the form of other results.
+pub(super) fn unpack_results(result: &mut TxnResult) {
+    if let [OpResult::Etcd(etcd)] = &mut result.results[..]
+        && let EtcdResult::PackedSteps(results) = etcd
+    {
+        packed_steps::to_indexes(results);
+        *etcd = EtcdResult::Steps(std::mem::take(results));
+    }
+}
+
 impl Router {
+    /// Returns whether a command would have these steps in packed form.
+    pub(crate) fn packs(&self, steps: &[Step]) -> bool {
+        let elements = |step: &Step| if let Step::If { conditions, .. } = step { 1 + conditions.len() } else { 1 };
+        steps.iter().map(elements).sum::<usize>() > UNPACKED_ELEMENTS_MAX
+            && self.calls().last_complete_view().is_some_and(|view| view.level >= SCALE_LEVEL)
+    }
+
+    /// Returns a transaction in the form that its command has.
+    pub(super) fn for_command(&self, txn: &Txn) -> Txn {
+        match txn.etcd() {
+            Some(EtcdRequest::Steps { steps, restriction }) if self.packs(steps) => {
+                let (steps, restriction) = (packed_steps::pack(steps), restriction.clone());
+                Op::Etcd(Box::new(EtcdRequest::PackedSteps { steps, restriction })).into()
+            }
+            _ => txn.clone(),
+        }
+    }
+
     /// Checks the length of an etcd key that is written with a value of `value_bytes`. `field` names it in the error.
     pub(crate) fn check_etcd_key(&self, field: Arguments<'_>, key: &[u8], value_bytes: usize) -> Result<(), ApiError> {
         let limits = &self.config.limits;

@@ -182,7 +182,7 @@ impl Router {
     }
 
     fn command(&self, write: &Write<'_>, origin: SessionRef, epoch: u64) -> Command {
-        let (txn, by) = (Txn::clone(write.txn), write.by.to_owned());
+        let (txn, by) = (self.for_command(write.txn), write.by.to_owned());
         let idempotency = write.idempotency.clone();
         planted!(IdempotencyKeyDropped => let idempotency = None);
         match (idempotency, write.signature.clone()) {
@@ -241,7 +241,8 @@ impl Router {
                     drop(result);
                     classify(AttemptError::Uncertain)
                 }
-                Ok((group, _, Outcome::Done(result))) => {
+                Ok((group, _, Outcome::Done(mut result))) => {
+                    super::etcd_limits::unpack_results(&mut result);
                     self.on_written(write, group, &result);
                     return Ok(result);
                 }

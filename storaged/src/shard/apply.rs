@@ -145,7 +145,7 @@ fn apply_when_space_allows(
     loop {
         let result = shared.store.apply(group, entries, results_from);
         let is_full = result.as_ref().is_err_and(StoreError::is_disk_full);
-        full.report(is_full, format_args!("history of a large delete"));
+        full.report(is_full, format_args!("changes of a large etcd write"));
         if !is_full {
             return result;
         }

@@ -77,7 +77,16 @@ impl RawGrpc {
     }
 
     pub(super) async fn start(&self, path: &str) -> (h2::client::ResponseFuture, h2::SendStream<Bytes>) {
+        self.start_with(path, &[]).await
+    }
+
+    pub(super) async fn start_with(
+        &self,
+        path: &str,
+        headers: &[(&str, &str)],
+    ) -> (h2::client::ResponseFuture, h2::SendStream<Bytes>) {
         let request = Request::post(format!("http://node{path}")).header("content-type", "application/grpc");
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         let request = request.header("grpc-encoding", "gzip").body(()).unwrap();
         self.0.clone().ready().await.unwrap().send_request(request, false).unwrap()
     }

@@ -42,6 +42,9 @@ mod tests {
             (r#""watch_id":9223372036854775808"#, "watch_id must be a 64-bit integer"),
             (r#""filters":["NOPE"]"#, "filters must be one of NOPUT, NODELETE"),
             (r#""filters":1"#, "filters must be an array"),
+            (r#""filters":[null]"#, "filters must be one of NOPUT, NODELETE"),
+            (r#""key":["a secret"]"#, "key must be a base64 string"),
+            (r#""fragment":{"a":"secret"}"#, "fragment must be true or false"),
         ] {
             let json = format!(r#"{{"create_request":{{{fields}}}}}"#);
             assert_eq!(parse_request(WATCH, json.as_bytes()), Err(expected.into()));

@@ -16,7 +16,7 @@ pub(super) fn parse_whole<T: TryFrom<i128>>(text: &str) -> Option<T> {
     number?.try_into().ok()
 }
 
-/// Rewrites the whole numbers of a valid JSON document as plain integers.
+/// Rewrites the whole numbers of a JSON document as plain integers.
 pub(super) fn normalize(mut json: &[u8]) -> Vec<u8> {
     let (mut out, mut is_in_string) = (Vec::with_capacity(json.len()), false);
     while let Some(first) = json.first() {

@@ -71,6 +71,11 @@ impl OpenRequest {
 pub struct ClientResponses(pub(super) Arc<Connection>);
 
 impl ClientResponses {
+    /// Returns the connection that this task serves.
+    pub(crate) fn current() -> ClientResponses {
+        ClientResponses(CLIENT.try_with(|client| client.connection.clone()).unwrap_or_default())
+    }
+
     /// Reserves capacity for a response. If there is none, counts a rejection and returns `None`.
     pub(crate) fn reserve(
         &self,

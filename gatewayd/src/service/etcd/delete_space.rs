@@ -1,10 +1,11 @@
-//! Rejects a large delete whose history would not fit on the disks. Once it is committed, a replica can only wait for
-//! space.
+//! Rejects a large delete whose history would not fit on the disks, and likewise puts that copy too many stored values.
+//! Once such a write is committed, a replica can only wait for space.
 
 use super::{EtcdError, EtcdService};
 use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::limits::admission::Kind;
 use crate::router::ReadFrom;
+use bytes::Bytes;
 use mareedb_ipc::wire::stable::etcd::{PageQuery, ScanQuery, Span, Step, history_bytes};
 use tokio::time::Instant;
 
@@ -25,7 +26,44 @@ pub(super) fn deleted_ranges(steps: &[Step]) -> impl Iterator<Item = &Span> {
     })
 }
 
+/// Returns the keys of the puts that keep their values. Each new version has its own copy.
+pub(super) fn copied_keys(steps: &[Step]) -> impl Iterator<Item = &Bytes> {
+    steps.iter().filter_map(|step| match step {
+        Step::Put { key, value: None, .. } => Some(key),
+        _ => None,
+    })
+}
+
 impl EtcdService {
+    /// Measures the copied values if disk space is scarce.
+    pub(super) async fn check_copy_space(
+        &self,
+        caller: &Caller,
+        operation: &'static str,
+        steps: &[Step],
+        deadline: Instant,
+    ) -> Result<(), EtcdError> {
+        let Some(mut available) = self.router.disk_space.copied_bytes_max() else { return Ok(()) };
+        self.router
+            .allow(caller, operation, Requirement::EtcdSteps(steps), ReadConsistency::Linearizable, deadline)
+            .await?;
+        let _slot = self.admit(Kind::Other, deadline).await?;
+        let keys: Vec<Bytes> = copied_keys(steps).cloned().collect();
+        for key in keys {
+            let span = Span::new(key, Bytes::new());
+            let page = PageQuery { span, revision: None, limit: 1, keys_only: true, counts: false };
+            let query = ScanQuery { page, keys: Vec::new(), bytes_max: u32::MAX, is_continued: false };
+            let found = self.router.scan_etcd(&query, ReadFrom::Index(0), deadline).await??;
+            let bytes = found.value_bytes.first().copied().unwrap_or(0);
+            available = available.checked_sub(bytes.into()).ok_or_else(|| {
+                let message = "nothing was written: a member has too little disk space to copy the values that these \
+                               puts keep; split the transaction, and compact after each part";
+                EtcdError::Other(tonic::Code::ResourceExhausted, message.into())
+            })?;
+        }
+        Ok(())
+    }
+
     /// Measures the deleted ranges if disk space is scarce.
     pub(super) async fn check_delete_space(
         &self,

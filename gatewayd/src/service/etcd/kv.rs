@@ -5,7 +5,6 @@ use super::read::{self, Executed, Listed, Lists, Origin, Snapshot};
 use super::{EtcdError, EtcdService, convert, steps};
 use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::limits::admission::Kind;
-use crate::limits::offloading::offload;
 use crate::router::ReadFrom;
 use mareedb_api::etcd as pb;
 use mareedb_ipc::wire::Revision;
@@ -13,9 +12,6 @@ use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, Selected, Step, S
 use pb::request_op::Request;
 use std::collections::VecDeque;
 use tokio::time::Instant;
-
-/// A transaction with more conditions and operations is converted on another thread, so that it stalls no worker.
-pub(crate) const INLINE_ELEMENTS_MAX: usize = 1024;
 
 /// The results of the executed steps with their indexes, and the revision after them.
 type Results = (Vec<(usize, StepResult)>, Revision);
@@ -49,15 +45,6 @@ impl Executed {
         let lists = (!streamed.is_empty()).then(|| Lists::new(streamed, snapshot, caller, origin));
         Ok(Listed { message: (results, revision), lists })
     }
-}
-
-/// Returns the number of conditions and operations in a transaction, including nested ones.
-fn count_elements(txn: &pb::TxnRequest) -> usize {
-    let of_operation = |op: &pb::RequestOp| match &op.request {
-        Some(Request::RequestTxn(nested)) => 1 + count_elements(nested),
-        _ => 1,
-    };
-    txn.compare.len() + txn.success.iter().chain(&txn.failure).map(of_operation).sum::<usize>()
 }
 
 /// Returns whether a transaction consists of reads that all accept stale data.
@@ -148,22 +135,16 @@ impl EtcdService {
         delivery: Delivery,
         deadline: Instant,
     ) -> Result<Listed<pb::TxnResponse>, EtcdError> {
-        let is_wide = count_elements(&request) > INLINE_ELEMENTS_MAX;
-        let (steps, request) = if is_wide {
-            let router = self.router.clone();
-            Box::pin(offload(move || (steps::txn(&router, &request), request))).await
-        } else {
-            (steps::txn(&self.router, &request), request)
-        };
-        let (steps, build) = (steps?, || steps::txn(&self.router, &request));
-        let Listed { message: (results, revision), lists } = if steps.iter().any(Step::is_write) {
+        let build = || steps::txn(&self.router, &request);
+        let (steps, is_serializable) = (build()?, is_serializable(&request));
+        // A read takes a round trip for each step, so a wide one is faster through the log. etcd sends it there too.
+        let is_logged = steps.iter().any(Step::is_write) || (!is_serializable && self.router.packs(&steps));
+        let Listed { message: (results, revision), lists } = if is_logged {
             self.write_steps(caller, "etcd_txn", steps, &build, delivery, deadline).await?
         } else {
-            self.read_steps(caller, "etcd_txn", steps, is_serializable(&request), delivery, deadline).await?
+            self.read_steps(caller, "etcd_txn", steps, is_serializable, delivery, deadline).await?
         };
-        let respond = move || convert::txn(&request, results, revision);
-        let response = if is_wide { Box::pin(offload(respond)).await } else { respond() };
-        let response = response.ok_or(EtcdError::TimedOut)?;
+        let response = convert::txn(&request, results, revision).ok_or(EtcdError::TimedOut)?;
         Ok(Listed { message: pb::TxnResponse { header: self.header(revision), ..response }, lists })
     }
 
@@ -245,6 +226,9 @@ impl EtcdService {
         }
         if super::delete_space::deleted_ranges(&steps).next().is_some() {
             Box::pin(self.check_delete_space(caller, operation, &steps, deadline)).await?;
+        }
+        if super::delete_space::copied_keys(&steps).nth(1).is_some() {
+            Box::pin(self.check_copy_space(caller, operation, &steps, deadline)).await?;
         }
         let request = EtcdRequest::Steps { steps, restriction };
         let (EtcdResult::Steps(results), revision) = self.write(caller, operation, request, deadline).await? else {

@@ -25,7 +25,7 @@ mod users;
 mod watch;
 
 pub(crate) use error::EtcdError;
-pub(crate) use kv::{Delivery, INLINE_ELEMENTS_MAX};
+pub(crate) use kv::Delivery;
 pub(crate) use members::is_learner;
 pub(crate) use read::{Elements, ListPart, Listed, Lists};
 pub(crate) use watch::{EVENTS_FIELD, Part, WatchReply};

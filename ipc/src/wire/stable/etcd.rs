@@ -95,6 +95,13 @@ pub enum EtcdRequest {
         /// The keys that `revision` has changed, in the order of their events, or `None` if they are unknown.
         last_keys: Option<Vec<Bytes>>,
     },
+    /// Like `Steps`, for a wide transaction. The result is [`EtcdResult::PackedSteps`]. Since level 5.
+    PackedSteps {
+        /// The steps, as encoded by [`super::packed_steps::pack`].
+        steps: Bytes,
+        /// Limits the leases to which keys may be attached.
+        restriction: Option<Restriction>,
+    },
 }
 
 /// Estimates the size of the tombstones, the change and the old version that deleting a key writes. Outcomes depend on
@@ -334,6 +341,8 @@ pub enum EtcdResult {
         /// The sum of the keys' checksums, in big-endian order.
         checksum: [u8; 16],
     },
+    /// Like `Steps`, with [distances](super::packed_steps::to_distances) in place of the indexes. Since level 5.
+    PackedSteps(Vec<(usize, StepResult)>),
 }
 
 /// The result of a [`Step`].

@@ -386,7 +386,9 @@ fn imports_of_level_5() {
             "09 03 02 03  00 01 04 05 02 00  01 016b  02 04  06",
         ),
         (EtcdRequest::FinishRestore { backup: 3, records: 2, revision, last_keys }, "0a 03 02 06 01 01 016b"),
+        (EtcdRequest::PackedSteps { steps: letter("s"), restriction: None }, "0b 0173 00"),
     ]);
+    assert_encodings(vec![(EtcdResult::PackedSteps(vec![(2, super::etcd::StepResult::If(true))]), "06 01 02 0001")]);
     let imported = EtcdResult::Imported { keys: 2, leases: 1, checksum: [7; 16] };
     assert_encodings(vec![(imported, "05 02 01 07070707 07070707 07070707 07070707")]);
 }

@@ -16,6 +16,7 @@ mod item;
 pub mod local_query;
 pub mod log;
 pub mod members;
+pub mod packed_steps;
 pub mod partition;
 pub mod restore;
 pub mod shared_lease;

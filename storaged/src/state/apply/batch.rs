@@ -11,7 +11,7 @@ use crate::state::keys::is_long_tree_key;
 use crate::state::read::counts::Delta;
 use crate::state::records::change_list::ChangeList;
 use crate::state::records::digest::{is_in_digest, pair_hash};
-use crate::state::records::{self, Session, StateRecord};
+use crate::state::records::{self, Session, StateRecord, Version};
 use crate::state::tree::{Change, Changes, LargeBatch, Pin, after_prefix, change_bytes};
 use crate::state::values::large_bytes;
 use bytes::Bytes;
@@ -22,12 +22,15 @@ use mareedb_planted::planted;
 use mareedb_trust::leaf::{Kind, Write};
 use serde::Serialize;
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::ops::Bound;
 
 /// Size of the changed pairs after which a batch is finished. Even tiny entries can supersede large values.
 const BYTES_MAX: u64 = 16 << 20;
 /// Number of removals from the history that are held in memory.
 const REMOVALS_HELD_MAX: usize = if cfg!(test) { 4 } else { 4096 };
+/// Size of the copied versions that are written to disk together.
+const COPIES_BYTES: usize = if cfg!(test) { 100 } else { 8 << 20 };
 
 /// The state to restore when a transaction is rolled back.
 struct Savepoint {
@@ -49,6 +52,8 @@ pub(crate) struct Batch<'a> {
     sessions: SessionBatch<'a>,
     cache: &'a RefCell<WriteCache>,
     changes: Changes,
+    /// The tree keys whose version in `changes` lacks its value, because that equals the one in `base`.
+    copies: BTreeSet<Vec<u8>>,
     /// Writes to the history of superseded versions. Applying an entry never reads them.
     history: Vec<Change>,
     /// Approximate memory use of the changes and superseded versions.
@@ -67,7 +72,7 @@ pub(crate) struct Batch<'a> {
     pub(crate) user: String,
     /// The changes made by the batch's earlier entries, for watches.
     change_list: ChangeList,
-    /// The changes that a bulk delete has moved out of memory. Reads through the batch do not see them.
+    /// The changes that a large entry has moved out of memory. Reads through the batch do not see them.
     spilled: Option<LargeBatch>,
     /// The etcd keys that were created and deleted, until the batch was spilled.
     deltas: Vec<Delta>,
@@ -117,6 +122,7 @@ impl<'a> Batch<'a> {
             outcome_bytes: 0,
             superseded_bytes: 0,
             retained_bytes: 0,
+            copies: BTreeSet::new(),
             savepoint: None,
             spilled: None,
             deltas: Vec::new(),
@@ -145,6 +151,49 @@ impl<'a> Batch<'a> {
         self.spilled.get_or_insert_with(|| LargeBatch::new(&self.base)).add(std::mem::take(&mut self.history))
     }
 
+    /// Frees the value of a version that the current entry has written, and that equals the value in the base.
+    pub(super) fn release_copy(&mut self, key: Vec<u8>) -> Result<(), StoreError> {
+        if let Some(Some(raw)) = self.changes.get_mut(&key) {
+            *raw = Version { value: None, ..Version::decode(raw)? }.encode();
+            self.copies.insert(key);
+        }
+        Ok(())
+    }
+
+    pub(super) fn has_copies(&self) -> bool {
+        !self.copies.is_empty()
+    }
+
+    /// Returns whether the value of a tree key has been released.
+    pub(super) fn is_copy(&self, key: &[u8]) -> bool {
+        self.copies.contains(key)
+    }
+
+    /// Completes the entry of `changes` for a key, if its value has been released.
+    fn with_value(&self, key: &[u8], change: &Bytes) -> Result<Bytes, StoreError> {
+        if !self.is_copy(key) {
+            return Ok(change.clone());
+        }
+        let source = self.base.get(key)?.ok_or_else(|| StoreError::Damaged("a copied version is missing".into()))?;
+        Ok(Version { value: Version::decode(&source)?.value, ..Version::decode(change)? }.encode())
+    }
+
+    /// Moves the versions whose values have been released to disk, a few at a time. Nothing may read them afterwards.
+    pub(super) fn spill_copies(&mut self) -> Result<(), StoreError> {
+        while self.has_copies() {
+            let (mut versions, mut bytes) = (Vec::new(), 0);
+            while let Some(key) = self.copies.first().filter(|_| bytes < COPIES_BYTES).cloned() {
+                let version = self.get(&key)?;
+                self.copies.remove(&key);
+                self.changes.remove(&key);
+                bytes += version.as_ref().map_or(0, Bytes::len);
+                versions.push((key, version));
+            }
+            self.spilled.get_or_insert_with(|| LargeBatch::new(&self.base)).add_replacements(versions)?;
+        }
+        Ok(())
+    }
+
     /// Returns whether the batch has written or removed a tree key. It must not have been spilled.
     pub(super) fn has_changed(&self, key: &[u8]) -> bool {
         self.changes.contains_key(key)
@@ -153,7 +202,7 @@ impl<'a> Batch<'a> {
     /// Returns the value of a tree key. Sessions and their outcomes cannot be read this way.
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         if let Some(change) = self.changes.get(key) {
-            return Ok(change.clone());
+            return change.as_ref().map(|change| self.with_value(key, change)).transpose();
         }
         if !WriteCache::is_cacheable(key) {
             return self.base.get(key);
@@ -242,6 +291,7 @@ impl<'a> Batch<'a> {
             savepoint.changes.push((key.clone(), before));
         }
         self.bytes += change_bytes(&key, value.as_deref());
+        self.copies.remove(&key);
         if value.is_none() && self.spilled.is_some() && !self.changes.contains_key(&key) {
             self.history.push((key, None));
         } else {
@@ -360,6 +410,7 @@ impl<'a> Batch<'a> {
         self.state.extension.due_ms = savepoint.due_ms;
         (self.superseded_bytes, self.retained_bytes) = (savepoint.superseded_bytes, savepoint.retained_bytes);
         self.written.clear();
+        self.copies.clear();
         self.history.truncate(savepoint.history);
         for (key, before) in savepoint.changes.into_iter().rev() {
             match before {
@@ -412,13 +463,13 @@ impl<'a> Batch<'a> {
             let (key, value) = pair?;
             while let Some((before, change)) = pending.next_if(|(pending, _)| **pending < key) {
                 if let Some(value) = change
-                    && !visit(before.clone(), value.clone())?
+                    && !visit(before.clone(), self.with_value(before, value)?)?
                 {
                     return Ok(());
                 }
             }
             let next = match pending.next_if(|(pending, _)| **pending == key) {
-                Some((_, change)) => change.clone(),
+                Some((_, change)) => change.as_ref().map(|change| self.with_value(&key, change)).transpose()?,
                 None => Some(value),
             };
             if let Some(value) = next
@@ -429,7 +480,7 @@ impl<'a> Batch<'a> {
         }
         for (key, change) in pending {
             if let Some(value) = change
-                && !visit(key.clone(), value.clone())?
+                && !visit(key.clone(), self.with_value(key, value)?)?
             {
                 return Ok(());
             }

@@ -132,12 +132,12 @@ pub(super) fn commit(batch: &mut Batch) -> Result<(), StoreError> {
         batch.add_history(history, raw.ok_or_else(|| StoreError::Damaged("a replaced version is missing".into()))?);
         batch.spill()?;
     }
-    Ok(())
+    batch.spill_copies()
 }
 
 /// Commits the writes of an entry together with its bulk deletes.
 fn commit_ranges(batch: &mut Batch) -> Result<(), StoreError> {
-    if batch.written.bulk.ranges.is_empty() {
+    if batch.written.bulk.ranges.is_empty() && !batch.has_copies() {
         batch.commit_writes();
         return Ok(());
     }
@@ -189,7 +189,7 @@ fn add_to_chain(batch: &mut Batch, ranges: &[BulkDelete], writes: &[KeyWrite]) -
     for range in ranges {
         range.for_each(batch, |batch, key, _| {
             while let Some(write) = writes.next_if(|write| write.key <= key) {
-                batch.add_leaf_write(Write { key: &write.key, value: write.value.as_deref() });
+                add_write_to_chain(batch, write)?;
                 last.clone_from(&write.key);
             }
             if key > last {
@@ -199,7 +199,15 @@ fn add_to_chain(batch: &mut Batch, ranges: &[BulkDelete], writes: &[KeyWrite]) -
             Ok(())
         })?;
     }
-    writes.for_each(|write| batch.add_leaf_write(Write { key: &write.key, value: write.value.as_deref() }));
+    writes.try_for_each(|write| add_write_to_chain(batch, write))
+}
+
+fn add_write_to_chain(batch: &mut Batch, KeyWrite { key, value, .. }: &KeyWrite) -> Result<(), StoreError> {
+    let value = match batch.is_copy(&keys::current(key)) {
+        true => write::current(batch, key)?.and_then(|version| version.value),
+        false => value.clone(),
+    };
+    batch.add_leaf_write(Write { key, value: value.as_deref() });
     Ok(())
 }
 

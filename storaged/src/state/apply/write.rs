@@ -44,7 +44,7 @@ pub(super) enum Cause {
 /// A put, or the deletion of an existing key.
 pub(super) struct KeyWrite {
     pub(super) key: Bytes,
-    /// The new value, or `None` for a deletion.
+    /// The new value, or `None` for a deletion. It is empty if [`put_copy`] has released it.
     pub(super) value: Option<Bytes>,
     cause: Cause,
     /// The change in the number of keys.
@@ -194,6 +194,25 @@ pub(super) fn put(
     let write = KeyWrite::new(key.clone(), new.value.clone(), cause, before.is_none().into());
     retained_prefixes::record_change(batch, &write, old);
     set_current(batch, current, before.as_ref(), &new, write);
+    Ok(())
+}
+
+/// Like [`put`], for an etcd key that keeps its value. A small request can copy more values than fit in memory, so the
+/// value is read again whenever it is needed (ETCD-32).
+pub(super) fn put_copy(
+    batch: &mut Batch,
+    key: &Bytes,
+    value: &Bytes,
+    expiry: Option<Box<Expiry>>,
+) -> Result<(), StoreError> {
+    let current = keys::current(key);
+    // What an earlier entry of the batch has written is limited by the size of a batch.
+    let is_stored = !batch.has_changed(&current);
+    put(batch, key, value, expiry, Cause::Request)?;
+    if is_stored {
+        batch.release_copy(current)?;
+        batch.written.writes.last_mut().expect("the put has been recorded").value = Some(Bytes::new());
+    }
     Ok(())
 }
 

@@ -16,7 +16,7 @@ pub(crate) enum Urgency {
 
 impl Engine {
     /// Checks that the disk has space for a write of `bytes`, so that the log does not find it full meanwhile.
-    pub(super) fn check_space(&self, bytes: u64, urgency: Urgency) -> Result<(), StoreError> {
+    pub(crate) fn check_space(&self, bytes: u64, urgency: Urgency) -> Result<(), StoreError> {
         let margin = if urgency == Urgency::Normal { RESERVE_BYTES } else { RESERVE_BYTES.min((1 << 20) + bytes / 4) };
         if (self.free_bytes)(&self.dir)? < bytes.saturating_add(margin) {
             return Err(io::Error::from(io::ErrorKind::StorageFull).into());

@@ -48,7 +48,7 @@ impl Stored {
     }
 
     /// Returns the size of what was read from the tree.
-    pub(super) fn scanned_bytes(&self) -> usize {
+    pub(crate) fn scanned_bytes(&self) -> usize {
         self.key.len() + self.raw.len()
     }
 

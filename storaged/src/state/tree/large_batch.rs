@@ -4,6 +4,7 @@
 use super::{Change, Pin, Tree};
 use crate::state::engine::Staged;
 use crate::state::error::StoreError;
+use crate::state::values::UnlistedFile;
 use std::sync::Arc;
 
 /// Size of the changes that are written to disk together.
@@ -21,6 +22,7 @@ pub(crate) struct LargeBatch {
     part_bytes: u64,
     /// The value of `part_bytes` at which the part is written.
     stage_at: u64,
+    value_files: Vec<UnlistedFile>,
 }
 
 impl LargeBatch {
@@ -34,10 +36,17 @@ impl LargeBatch {
             part: Vec::new(),
             part_bytes: 0,
             stage_at: PART_BYTES,
+            value_files: Vec::new(),
         }
     }
 
-    /// Adds changes to keys that occur only once in the batch. None of them may write a current version (SM-12).
+    /// Adds new current versions of keys that exist. Their large values go directly to a value file.
+    pub(crate) fn add_replacements(&mut self, mut versions: Vec<Change>) -> Result<(), StoreError> {
+        self.value_files.extend(self.tree.values.separate_to_disk(&mut versions, self.seqno)?);
+        self.add(versions)
+    }
+
+    /// Adds changes to keys that occur only once in the batch. None of them may create a key (SM-12).
     pub(crate) fn add(&mut self, mut changes: Vec<Change>) -> Result<(), StoreError> {
         self.part_bytes += self.tree.separate_values(&mut changes, self.seqno);
         self.part.append(&mut changes);
@@ -55,12 +64,12 @@ impl LargeBatch {
         Ok(())
     }
 
-    /// Writes the changes without publishing them. Returns their sequence number and their size.
-    pub(super) fn write(self) -> (u64, u64) {
+    /// Writes the changes without publishing them. Returns their sequence number, their size and their value files.
+    pub(super) fn write(self) -> (u64, u64, Vec<UnlistedFile>) {
         let engine = self.tree.engine();
         assert!(self.seqno >= engine.snapshot().seqno(), "SM-1: another batch has overtaken batch {}", self.seqno);
         engine.write_parts(self.staged);
         engine.write(self.part, self.seqno);
-        (self.seqno, self.staged_bytes + self.part_bytes)
+        (self.seqno, self.staged_bytes + self.part_bytes, self.value_files)
     }
 }

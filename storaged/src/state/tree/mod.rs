@@ -15,7 +15,7 @@ pub(super) use pin::Pin;
 use super::engine::compaction_horizon::CompactionHorizon;
 use super::engine::{Engine, Urgency, corruption, file_list};
 use super::error::StoreError;
-use super::values::ValueStore;
+use super::values::{UnlistedFile, ValueStore};
 use crate::io::sync_dir;
 use bytes::Bytes;
 use deleted_ranges::Gaps;
@@ -169,13 +169,14 @@ impl Tree {
     /// Writes a batch that consists of `changes` and of an optional first part with other keys.
     pub(super) fn write_rest(&self, first: Option<LargeBatch>, mut changes: Vec<Change>) -> PendingBatch<'_> {
         let batch = self.batch.lock();
-        let (seqno, mut bytes) = first.map_or_else(|| (self.engine().allocate_seqno(), 0), LargeBatch::write);
+        let (seqno, mut bytes, value_files) =
+            first.map_or_else(|| (self.engine().allocate_seqno(), 0, Vec::new()), LargeBatch::write);
         let current = changes.iter().filter(|(key, value)| key.first() == Some(&b'd') && value.is_some());
         // SM-12: split gaps before the batch becomes visible.
         self.gaps.lock().on_batch(seqno, current.map(|(key, _)| key));
         bytes += self.separate_values(&mut changes, seqno);
         self.engine().write(changes, seqno);
-        PendingBatch { tree: self, seqno, bytes, _batch: batch }
+        PendingBatch { tree: self, seqno, bytes, value_files, _batch: batch }
     }
 
     /// Replaces large values with pointers, and returns the number of bytes that will need flushing.
@@ -316,6 +317,7 @@ pub(super) struct PendingBatch<'a> {
     tree: &'a Tree,
     seqno: u64,
     bytes: u64,
+    value_files: Vec<UnlistedFile>,
     _batch: MutexGuard<'a, ()>,
 }
 
@@ -323,6 +325,8 @@ impl PendingBatch<'_> {
     /// Makes the batch visible and returns its size.
     pub(super) fn publish(self) -> u64 {
         self.tree.engine().publish(self.seqno);
+        // SM-13: until now, a check would have found no references to these files.
+        self.value_files.into_iter().for_each(|file| self.tree.values.list(file));
         self.bytes
     }
 }

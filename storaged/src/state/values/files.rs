@@ -25,13 +25,13 @@ const SMALL_BYTES: u64 = 1 << 20;
 const SMALL_MAX: usize = 32;
 
 /// The buffered content of a value file that has not been written yet.
-struct PendingFile {
+pub(super) struct PendingFile {
     file: u64,
     /// The sequence number of the first batch with a value in this file.
     first_seqno: u64,
     index: Vec<IndexEntry>,
     values: Vec<Bytes>,
-    end: u64,
+    pub(super) end: u64,
 }
 
 impl PendingFile {
@@ -39,9 +39,40 @@ impl PendingFile {
         PendingFile { file, first_seqno: 0, index: Vec::new(), values: Vec::new(), end: HEADER_BYTES }
     }
 
+    /// Appends the value of a version that batch `seqno` writes, and returns its pointer.
+    pub(super) fn add(&mut self, version: Vec<u8>, revision: Revision, value: &Bytes, seqno: u64) -> ValuePointer {
+        let bytes = u32::try_from(value.len()).expect("value sizes are limited");
+        if self.values.is_empty() {
+            self.first_seqno = seqno;
+        }
+        let offset = self.end;
+        self.end += u64::from(bytes);
+        self.values.push(value.clone());
+        self.index.push(IndexEntry { version: version.into(), offset, bytes });
+        ValuePointer { revision, file: self.file, offset, bytes, checksum: crc32c::crc32c(value) }
+    }
+
     fn get(&self, pointer: &ValuePointer) -> Option<Bytes> {
         let at = self.index.binary_search_by_key(&pointer.offset, |entry| entry.offset);
         at.ok().map(|at| self.values[at].clone())
+    }
+}
+
+/// A value file that has been written, but that cleanup does not know yet. Dropping this removes the file.
+pub(crate) struct UnlistedFile {
+    number: u64,
+    first_seqno: u64,
+    bytes: u64,
+    /// `None` once the file is listed.
+    path: Option<PathBuf>,
+}
+
+impl Drop for UnlistedFile {
+    fn drop(&mut self) {
+        if let Some(path) = &self.path {
+            // If the removal fails, the file is reclaimed after the next start.
+            let _ = std::fs::remove_file(path);
+        }
     }
 }
 
@@ -88,6 +119,21 @@ impl FileInfo {
 }
 
 impl State {
+    pub(super) fn list(&mut self, mut file: UnlistedFile) {
+        file.path = None;
+        let UnlistedFile { number, first_seqno, bytes, .. } = file;
+        let usage = Usage { total: bytes - HEADER_BYTES, dead: self.dead.remove(&number).unwrap_or(0) };
+        self.files.insert(number, FileInfo { bytes, first_seqno, usage, is_checked: true });
+    }
+
+    fn seal(&mut self) {
+        if !self.open.values.is_empty() {
+            let next = PendingFile::new(self.open.file + 1);
+            let sealed = std::mem::replace(&mut self.open, next);
+            self.sealed.push(Arc::new(sealed));
+        }
+    }
+
     /// Returns the files that are not scheduled for removal, in order.
     pub(super) fn live_files(&self) -> impl Iterator<Item = (u64, &FileInfo)> {
         let files = self.files.iter().map(|(number, file)| (*number, file));
@@ -157,26 +203,36 @@ impl ValueFiles {
 
     /// Buffers the value of a version that batch `seqno` writes, and returns its pointer.
     pub(super) fn add(&self, version: Vec<u8>, revision: Revision, value: &Bytes, seqno: u64) -> ValuePointer {
-        let bytes = u32::try_from(value.len()).expect("value sizes are limited");
-        let open = &mut self.state.lock().open;
-        if open.values.is_empty() {
-            open.first_seqno = seqno;
-        }
-        let offset = open.end;
-        open.end += u64::from(bytes);
-        open.values.push(value.clone());
-        open.index.push(IndexEntry { version: version.into(), offset, bytes });
-        ValuePointer { revision, file: open.file, offset, bytes, checksum: crc32c::crc32c(value) }
+        self.state.lock().open.add(version, revision, value, seqno)
     }
 
     /// Seals the pending file. Must be called when the active memtable is sealed.
     pub(super) fn seal(&self) {
+        self.state.lock().seal();
+    }
+
+    /// Starts a file that no flush writes. The caller must [write](ValueFiles::write) it before its values are read.
+    pub(super) fn start_unlisted(&self) -> PendingFile {
         let mut state = self.state.lock();
-        if !state.open.values.is_empty() {
-            let next = PendingFile::new(state.open.file + 1);
-            let sealed = std::mem::replace(&mut state.open, next);
-            state.sealed.push(Arc::new(sealed));
+        state.seal();
+        let next = PendingFile::new(state.open.file + 1);
+        std::mem::replace(&mut state.open, next)
+    }
+
+    /// Writes a file durably.
+    pub(super) fn write(&self, pending: &PendingFile) -> Result<UnlistedFile, StoreError> {
+        if !self.dir.is_dir() {
+            std::fs::create_dir_all(&self.dir)?;
+            sync_dir(self.dir.parent().expect("the values directory is inside a tree directory"))?;
         }
+        let number = pending.file;
+        if let Err(error) = file::write(&self.dir, number, &pending.index, &pending.values) {
+            // If the removal fails, the next start cleans up.
+            let _ = std::fs::remove_file(self.dir.join(format!("new-{number}")));
+            return Err(error.into());
+        }
+        let path = Some(file::path(&self.dir, number));
+        Ok(UnlistedFile { number, first_seqno: pending.first_seqno, bytes: pending.end, path })
     }
 
     /// Returns the size of the files that [`ValueFiles::flush`] would write.
@@ -191,21 +247,9 @@ impl ValueFiles {
             let Some(next) = self.state.lock().sealed.first().cloned() else {
                 return Ok(());
             };
-            if !self.dir.is_dir() {
-                std::fs::create_dir_all(&self.dir)?;
-                sync_dir(self.dir.parent().expect("the values directory is inside a tree directory"))?;
-            }
-            let (number, bytes) = (next.file, next.end);
-            let written = file::write(&self.dir, number, &next.index, &next.values);
-            if let Err(error) = written {
-                // If the removal fails, the next start cleans up.
-                let _ = std::fs::remove_file(self.dir.join(format!("new-{number}")));
-                return Err(error.into());
-            }
+            let written = self.write(&next)?;
             let mut state = self.state.lock();
-            let usage = Usage { total: bytes - HEADER_BYTES, dead: state.dead.remove(&number).unwrap_or(0) };
-            let written = FileInfo { bytes, first_seqno: next.first_seqno, usage, is_checked: true };
-            state.files.insert(number, written);
+            state.list(written);
             state.sealed.remove(0);
         }
     }

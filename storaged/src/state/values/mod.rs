@@ -12,6 +12,7 @@ mod files;
 mod handle;
 mod pointer;
 
+pub(super) use files::UnlistedFile;
 pub(super) use pointer::ValuePointer;
 
 use super::engine::compaction_horizon::CompactionHorizon;
@@ -100,6 +101,30 @@ impl ValueStore {
         let has_summary = self.level.load(Ordering::Relaxed) >= SCALE_LEVEL;
         *value = if has_summary { pointer.encode_with_summary(value) } else { pointer.encode().into() }.into();
         if is_buffered { pointer.bytes.into() } else { 0 }
+    }
+
+    /// Like [`ValueStore::separate`] for current versions of format level 5, but writes their values to a file at once.
+    pub(super) fn separate_to_disk(
+        &self,
+        versions: &mut [(Vec<u8>, Option<Bytes>)],
+        seqno: u64,
+    ) -> Result<Option<UnlistedFile>, StoreError> {
+        let mut pending = None;
+        for (key, version) in versions {
+            let Some(version) = version.as_mut().filter(|version| version.len() >= large_bytes()) else { continue };
+            let Ok(((_created, revision), _)) = decode_first::<(Revision, Revision)>(version) else { continue };
+            let file = pending.get_or_insert_with(|| self.files.start_unlisted());
+            let pointer = file.add(keys::history(&key[1..], revision), revision, version, seqno);
+            *version = pointer.encode_with_summary(version).into();
+        }
+        let Some(pending) = pending else { return Ok(None) };
+        self.engine.check_space(pending.end, Urgency::Normal)?;
+        self.files.write(&pending).map(Some)
+    }
+
+    /// Adds a file to the store, once the batch that refers to it is visible.
+    pub(super) fn list(&self, file: UnlistedFile) {
+        self.files.state.lock().list(file);
     }
 
     /// Returns the pointer for a version being written, and whether its value was newly buffered. Returns `None` if

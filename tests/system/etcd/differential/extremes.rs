@@ -1,4 +1,4 @@
-//! Compares the longest keys and the deepest transactions that etcd accepts.
+//! Compares the longest keys, and the deepest and widest transactions that etcd accepts.
 
 use super::calls::Call;
 use super::coverage::Coverage;
@@ -24,6 +24,8 @@ use tonic::Code;
 
 /// With the other fields, a key of this length nearly fills etcd's largest request.
 const LONGEST: usize = (1536 << 10) - 200;
+/// The client's deadline. Without one, a call has 7 s, and this build is not optimized.
+const DEADLINE: [(&str, &str); 1] = [("grpc-timeout", "60S")];
 
 fn get(key: &str) -> pb::RangeRequest {
     pb::RangeRequest { key: bytes(key), ..Default::default() }
@@ -125,7 +127,7 @@ fn nested(depth: usize, innermost: &[u8]) -> Vec<u8> {
 
 /// Returns the outcome of a transaction without its header, which is the first field. prost could not decode it.
 async fn raw_txn(addr: SocketAddr, txn: &[u8]) -> (Code, String, Vec<u8>) {
-    let (response, mut request) = RawGrpc::connect(addr).await.start("/etcdserverpb.KV/Txn").await;
+    let (response, mut request) = RawGrpc::connect(addr).await.start_with("/etcdserverpb.KV/Txn", &DEADLINE).await;
     request.send_data(framed(0, txn).into(), true).unwrap();
     let (status, body) = outcome(response.await.unwrap()).await;
     let mut message = body.get(5..).unwrap_or_default().to_vec();
@@ -141,9 +143,13 @@ async fn raw_txn(addr: SocketAddr, txn: &[u8]) -> (Code, String, Vec<u8>) {
 /// Like [`raw_txn`], for a read in JSON.
 async fn json_txn(addr: SocketAddr, depth: usize) -> (u16, String) {
     let (open, close) = (r#"{"success":[{"request_txn":"#.repeat(depth - 1), "}]}".repeat(depth - 1));
-    let body = format!(r#"{open}{{"success":[{{"request_range":{{"key":"YQ=="}}}}]}}{close}"#);
+    post_txn(addr, &format!(r#"{open}{{"success":[{{"request_range":{{"key":"YQ=="}}}}]}}{close}"#)).await
+}
+
+/// Returns the status and the document of a transaction's response, without its header.
+async fn post_txn(addr: SocketAddr, body: &str) -> (u16, String) {
     let response =
-        Client::new(addr).request(http::Method::POST, "/v3/kv/txn", &[], bytes(&body), TIMEOUT).await.unwrap();
+        Client::new(addr).request(http::Method::POST, "/v3/kv/txn", &DEADLINE, bytes(body), TIMEOUT).await.unwrap();
     let text = String::from_utf8_lossy(&response.body);
     (response.status.as_u16(), text.split_once('}').unwrap().1.split_whitespace().collect())
 }
@@ -176,30 +182,74 @@ async fn the_deepest_transactions_get_the_same_responses_as_from_etcd() {
     assert_eq!(json_txn(addr, 10_000).await.0, 400);
 }
 
-/// Returns a transaction with `width` cubed operations, in three levels.
-fn cube(width: usize, operation: impl Fn(usize) -> Request) -> Vec<u8> {
-    let txn_of = |requests: &mut dyn Iterator<Item = Request>| pb::TxnRequest {
-        success: requests.take(width).map(|request| pb::RequestOp { request: Some(request) }).collect(),
-        ..Default::default()
-    };
-    let mut operations = (0..).map(operation);
-    let mut rows = std::iter::repeat_with(|| Request::RequestTxn(txn_of(&mut operations)));
-    let mut planes = std::iter::repeat_with(|| Request::RequestTxn(txn_of(&mut rows)));
-    txn_of(&mut planes).encode_to_vec()
+/// Nests operations in transactions of 28, so that four levels stay within etcd's limit of 128.
+fn nest<T>(mut operations: Vec<T>, wrap: impl Fn(&[T]) -> T) -> Vec<T> {
+    while operations.len() > 28 {
+        operations = operations.chunks(28).map(&wrap).collect();
+    }
+    operations
 }
 
+fn wide(requests: impl Iterator<Item = Request>) -> Vec<u8> {
+    let op = |request| pb::RequestOp { request: Some(request) };
+    let txn_of = |ops: &[pb::RequestOp]| pb::TxnRequest { success: ops.to_vec(), ..Default::default() };
+    txn_of(&nest(requests.map(op).collect(), |ops| op(Request::RequestTxn(txn_of(ops))))).encode_to_vec()
+}
+
+/// Returns a put with the shortest key that is unique among those of a request.
+fn shortest_put(number: u32) -> Request {
+    Request::RequestPut(pb::PutRequest { key: number.to_be_bytes()[1..].to_vec().into(), ..Default::default() })
+}
+
+/// Sends transactions to etcd and to a cluster, through a follower if it has one.
+async fn compare_wide(nodes: u8, transactions: Vec<Vec<u8>>, document: Option<String>) {
+    let cluster = etcd_cluster(nodes, "[limits]\nmemory_bytes = 2147483648\n");
+    let (Some(etcd), testbed) = join(start_reference(), cluster).await else { return };
+    let addr = testbed.cluster.nodes[(testbed.cluster.leader().await.unwrap() + 1) % usize::from(nodes)].etcd();
+    for (number, txn) in transactions.into_iter().enumerate() {
+        let (expected, actual) = join(raw_txn(etcd.addr, &txn), raw_txn(addr, &txn)).await;
+        assert!(actual.0 == Code::Ok && expected == actual, "transaction {number}: {} and {}", expected.1, actual.1);
+    }
+    if let Some(document) = document {
+        let (expected, actual) = join(post_txn(etcd.addr, &document), post_txn(addr, &document)).await;
+        assert!(actual.0 == 200 && expected == actual, "{:.200}\n{:.200}", expected.1, actual.1);
+    }
+}
+
+/// The first has the most operations of any request that etcd admits. The others cover each kind of step.
 #[tokio::test]
 async fn the_widest_transactions_get_the_same_responses_as_from_etcd() {
-    // An unoptimized build may need more than the default limit just to encode the log entry.
-    let testbed = crate::support::test_cluster(1, "");
-    testbed.cluster.nodes[0].add_setting("server", "hang_limit_ms = 60000").unwrap();
-    let (Some(etcd), testbed) = join(start_reference(), crate::etcd::serving_etcd(testbed)).await else { return };
-    let addr = testbed.cluster.nodes[0].etcd();
-    // These 59,319 puts nearly fill etcd's largest request.
-    let puts = cube(39, |number| put(format!("key/{number:08}"), "value".into()));
-    let count = pb::RangeRequest { count_only: true, ..prefix("key/") };
-    for txn in [puts, cube(1, |_| Request::RequestRange(count.clone()))] {
-        let (expected, actual) = join(raw_txn(etcd.addr, &txn), raw_txn(addr, &txn)).await;
-        assert!(actual.0 == Code::Ok && expected == actual, "{} and {}", expected.1, actual.1);
-    }
+    let empty = wide(std::iter::repeat_n(Request::RequestTxn(pb::TxnRequest::default()), 377_000));
+    let key = |number: usize| format!("key/{number:04}");
+    let puts = wide((0..5_000).map(|number| put(key(number), "v".repeat(100))));
+    let reads = |revision: i64| {
+        let (sort_order, count) = (SortOrder::Descend.into(), pb::RangeRequest { count_only: true, ..prefix("key/") });
+        let last = pb::RangeRequest { sort_order, limit: 2, keys_only: true, revision, ..prefix("key/") };
+        // The items do not fit in an outcome, so the response is streamed.
+        let all = (0..5_000).map(move |number| get(&key(number))).chain([prefix("key/"), count, last]);
+        all.map(Request::RequestRange)
+    };
+    let changes = (0..5_000).map(|number| {
+        let (name, prev_kv) = (key(number), true);
+        let kept = pb::PutRequest { key: bytes(&name), ignore_value: true, prev_kv, ..Default::default() };
+        let compare = vec![pb::Compare { key: bytes(&name), ..Default::default() }];
+        let failure = vec![pb::RequestOp { request: Some(Request::RequestDeleteRange(delete(get(&name)))) }];
+        match number % 2 {
+            0 => Request::RequestPut(kept),
+            _ => Request::RequestTxn(pb::TxnRequest { compare, success: Vec::new(), failure }),
+        }
+    });
+    compare_wide(1, vec![empty, puts, wide(reads(0)), wide(changes.chain(reads(2)))], None).await;
+}
+
+/// Each of these nearly fills etcd's largest request.
+#[tokio::test]
+#[ignore = "runs in ./test --long"]
+async fn the_most_reads_and_writes_get_the_same_responses_as_from_etcd() {
+    let gets = wide(std::iter::repeat_n(Request::RequestRange(get("a")), 217_000));
+    let deletes = wide(std::iter::repeat_n(Request::RequestDeleteRange(delete(get("a"))), 170_000));
+    let list = |ops: &[String]| format!(r#"{{"success":[{}]}}"#, ops.join(","));
+    let ops = vec![r#"{"request_range":{"key":"YQ=="}}"#.to_owned(); 217_000];
+    let document = list(&nest(ops, |ops| format!(r#"{{"request_txn":{}}}"#, list(ops))));
+    compare_wide(3, vec![gets, deletes, wide((0..170_000).map(shortest_put))], Some(document)).await;
 }

@@ -10,6 +10,7 @@ mod sort;
 
 pub(crate) use list::{Elements, ListPart, Listed, Lists};
 pub(super) use list::{List, Origin, Shape};
+pub(super) use mareedb_ipc::wire::stable::packed_steps::everything;
 pub(super) use scan::{Earlier, ExecutedSteps, Filter, Scan};
 pub(super) use snapshot::Snapshot;
 
@@ -20,7 +21,7 @@ use list::Rest;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::selector::Selector;
 use mareedb_ipc::wire::stable::command::Item;
-use mareedb_ipc::wire::stable::etcd::{Condition, Operand, Selected, Selection, SortBy, Span, Step, StepResult};
+use mareedb_ipc::wire::stable::etcd::{Condition, Operand, Selected, Selection, SortBy, Step, StepResult};
 use scan::Wanted;
 use sort::Sorter;
 use tokio::time::Instant;
@@ -37,13 +38,6 @@ pub(super) struct Executed {
     /// The revision after the steps.
     pub(super) revision: Revision,
     pub(super) snapshot: Snapshot,
-}
-
-/// Returns the selection of all keys of a span in key order.
-pub(super) fn everything(span: Span) -> Selection {
-    let (created, modified) = (Filter::ANY_REVISION, Filter::ANY_REVISION);
-    let (candidates, limit) = (u64::MAX, u64::MAX);
-    Selection { span, candidates, created, modified, sort: SortBy::Key, is_descending: false, limit, keys_only: false }
 }
 
 /// Executes steps that write nothing.

@@ -15,6 +15,7 @@ use crate::state::records::{EtcdState, StateRecord};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, Op, OpResult, Outcome, Txn, TxnResult, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, LOST_REVISIONS_MAX, Rejection};
+use mareedb_ipc::wire::stable::packed_steps;
 use mareedb_planted::planted;
 
 /// The reason why a request had no effect.
@@ -69,7 +70,8 @@ pub(super) fn transact(batch: &mut Batch, txn: &Txn, context: &ApplyContext) -> 
                 | EtcdRequest::ExpireWithin { .. }
                 | EtcdRequest::ExpireWithinShare { .. }
                 | EtcdRequest::UpdateImport { .. }
-                | EtcdRequest::FinishRestore { .. },
+                | EtcdRequest::FinishRestore { .. }
+                | EtcdRequest::PackedSteps { .. },
             ),
         ) if !batch.state.is_scaled_etcd() => {
             return Ok(Outcome::Unsupported);
@@ -106,7 +108,16 @@ fn execute(batch: &mut Batch, request: &EtcdRequest, context: &ApplyContext) -> 
             return Ok(import::finish(batch, (*backup, *records), *revision, last_keys.as_deref(), context)?);
         }
         _ if batch.state.extension.is_restoring() => return Err(Abort::Rejected(Outcome::Restoring).into()),
-        EtcdRequest::Steps { steps, restriction } => steps::execute(batch, steps, restriction.as_ref(), context)?,
+        EtcdRequest::Steps { steps, restriction } => {
+            EtcdResult::Steps(steps::execute(batch, steps, restriction.as_ref(), false, context)?)
+        }
+        EtcdRequest::PackedSteps { steps, restriction } => {
+            let steps =
+                packed_steps::unpack(steps).ok_or_else(|| Abort::invalid("the steps are malformed".to_owned()))?;
+            let mut results = steps::execute(batch, &steps, restriction.as_ref(), true, context)?;
+            packed_steps::to_distances(&mut results);
+            EtcdResult::PackedSteps(results)
+        }
         EtcdRequest::Grant { lease, ttl_ms } => leases::grant(batch, *lease, *ttl_ms, context)?,
         EtcdRequest::Renew(renewals) => leases::renew(batch, renewals, context)?,
         EtcdRequest::Revoke { lease, restriction } => leases::revoke(batch, *lease, restriction.as_ref(), None)?,

@@ -17,14 +17,14 @@ use crate::state::keys;
 use crate::state::read::stored::Stored;
 use bytes::Bytes;
 use mareedb_config::bounds::OUTCOME_BYTES_MAX;
-use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::selector::{Selector, item_bytes};
 use mareedb_ipc::wire::stable::command::{Item, Outcome};
 use mareedb_ipc::wire::stable::etcd::{
-    Condition, EtcdResult, Operand, RESPONSE_BYTES_MAX, Rejection, Restriction, Selected, Selection, Span, Step,
-    StepResult, lease_of,
+    Condition, Operand, RESPONSE_BYTES_MAX, Rejection, Restriction, Selected, Selection, Span, Step, StepResult,
+    lease_of,
 };
 use mareedb_ipc::wire::stable::expiry::Expiry;
+use mareedb_ipc::wire::{Revision, encoded_len};
 use mareedb_planted::planted;
 
 /// Maximum encoded size of a step's result without its items.
@@ -33,19 +33,24 @@ const RESULT_BYTES: usize = 16;
 const HELD_RESULT_BYTES: usize = 16 << 10;
 /// Maximum size of an item in etcd's encoding, without its key and value.
 const RESPONSE_ITEM_BYTES: u64 = 56;
-/// The size of the values that puts with `ignore_value` may copy. New versions stay in memory until they are committed.
-const COPIED_BYTES_MAX: usize = if cfg!(test) { 8 << 20 } else { 128 << 20 };
-/// The number of such puts that is allowed in any case, because a transaction that is not nested can have that many.
-const COPIES_ALLOWED: usize = 128;
+/// The size of the copied values that stay in memory until a request is committed. This does not affect any outcome.
+const COPIED_BYTES_HELD: usize = if cfg!(test) { 64 } else { 4 << 20 };
+/// The size of the values that a request may put and then delete. Watches need them, so they stay in memory. Only puts
+/// that copy stored values can exceed this.
+const TRANSIENT_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
+/// The size of the versions at which a delete fetches no further keys together.
+const FETCHED_BYTES_MAX: usize = 4 << 20;
 
+/// Returns the result of each executed step with its index. If `is_packed`, the outcome will have distances instead.
 pub(super) fn execute(
     batch: &mut Batch,
     steps: &[Step],
     restriction: Option<&Restriction>,
+    is_packed: bool,
     context: &ApplyContext,
-) -> Result<EtcdResult, Failure> {
+) -> Result<Vec<(usize, StepResult)>, Failure> {
     let mut budget = Budget { is_scaled: batch.state.is_scaled_etcd(), ..Budget::default() };
-    let mut results = select(batch, steps, &mut budget)?;
+    let mut results = select(batch, steps, is_packed, &mut budget)?;
     check(batch, results.iter().map(|(index, _)| &steps[*index]), restriction)?;
     let (quota, before) = (context.rules.quota_bytes, batch.state.data_bytes);
     let run_all = |batch: &mut Batch| {
@@ -61,7 +66,7 @@ pub(super) fn execute(
         Ok(())
     };
     at_next_revision(batch, |batch| atomically(batch, run_all))?;
-    Ok(EtcdResult::Steps(results))
+    Ok(results)
 }
 
 /// Undoes the writes of `run` if it fails (ETCD-2).
@@ -91,8 +96,10 @@ struct Budget {
     response_bytes: u64,
     /// Size of the data that bulk deletes will remove.
     bulk_bytes: u64,
-    /// The number and size of the values that puts have copied from the versions that they replace.
-    copied: (usize, usize),
+    /// Size of the values that puts have copied from the versions that they replace.
+    copied_bytes: usize,
+    /// Size of the values that the request has put and then deleted.
+    transient_bytes: usize,
 }
 
 impl Budget {
@@ -152,9 +159,27 @@ fn scan(batch: &Batch, span: &Span, mut visit: impl FnMut(Stored) -> Result<bool
     result.map(drop)
 }
 
+/// Returns the maximum size of a step's packed result without its items, given its distance from the previous one.
+fn packed_result_bytes(step: &Step, distance: usize) -> usize {
+    let result_bytes = match step {
+        Step::Skip(_) => return 0,
+        Step::If { .. } => 2,
+        // The number of keys takes up to five bytes instead of one.
+        Step::Range(selection) if selection.span.single_key().is_none() => 8,
+        Step::Delete { span, .. } if span.single_key().is_none() => 8,
+        _ => 4,
+    };
+    encoded_len(&distance) + result_bytes
+}
+
 /// Evaluates the conditions. Returns the steps to execute, with empty results for all but `If`.
-fn select(batch: &Batch, steps: &[Step], budget: &mut Budget) -> Result<Vec<(usize, StepResult)>, Failure> {
-    let (mut results, mut index) = (Vec::new(), 0);
+fn select(
+    batch: &Batch,
+    steps: &[Step],
+    is_packed: bool,
+    budget: &mut Budget,
+) -> Result<Vec<(usize, StepResult)>, Failure> {
+    let (mut results, mut index) = (Vec::<(usize, StepResult)>::new(), 0);
     while let Some(step) = steps.get(index) {
         let (result, skip) = match step {
             Step::If { conditions, skip } => {
@@ -164,7 +189,8 @@ fn select(batch: &Batch, steps: &[Step], budget: &mut Budget) -> Result<Vec<(usi
             Step::Skip(skip) => (None, *skip),
             _ => (Some(StepResult::Keys(Selected::default())), 0),
         };
-        budget.add_result(RESULT_BYTES)?;
+        let distance = index - results.last().map_or(0, |(previous, _)| *previous);
+        budget.add_result(if is_packed { packed_result_bytes(step, distance) } else { RESULT_BYTES })?;
         results.extend(result.map(|result| (index, result)));
         index = skip.saturating_add(index + 1);
     }
@@ -289,17 +315,15 @@ fn put(
 ) -> Result<Selected, Failure> {
     let is_deleted = check_put(batch, key, budget)?;
     let old = if previous || value.is_none() || lease.is_none() { get(batch, key)? } else { None };
-    if let Some(old) = old.as_ref().filter(|_| value.is_none() && budget.is_scaled) {
-        budget.copied = (budget.copied.0 + 1, budget.copied.1 + old.value.len());
-        if budget.copied.0 > COPIES_ALLOWED && budget.copied.1 > COPIED_BYTES_MAX {
-            return Err(Rejection::TooLarge.into());
-        }
-    }
+    let is_copy = value.is_none() && budget.is_scaled;
     let value = value.or(old.as_ref().map(|old| &old.value)).ok_or(Rejection::KeyNotFound)?;
     let lease = lease.or(old.as_ref().map(lease_of)).ok_or(Rejection::KeyNotFound)?;
     let expiry = (lease != 0).then(|| Box::new(Expiry { lease, ..Expiry::default() }));
+    budget.copied_bytes += if is_copy { value.len() } else { 0 };
     if is_deleted {
         write::put_deleted(batch, key, value, expiry)?;
+    } else if is_copy && budget.copied_bytes > COPIED_BYTES_HELD {
+        write::put_copy(batch, key, value, expiry)?;
     } else {
         write::put(batch, key, value, expiry, Cause::Request)?;
     }
@@ -313,8 +337,14 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -
         let is_returned = previous && !budget.defers(items_bytes);
         let (item, value_bytes) = stored.load(batch.base(), !is_returned)?;
         let bytes = item.key.len() + value_bytes;
-        if item.mod_revision == batch.state.clock && !budget.is_scaled {
-            return Err(Rejection::DuplicateKey.into());
+        if item.mod_revision == batch.state.clock {
+            if !budget.is_scaled {
+                return Err(Rejection::DuplicateKey.into());
+            }
+            budget.transient_bytes += value_bytes;
+            if budget.transient_bytes > TRANSIENT_BYTES_MAX {
+                return Err(Rejection::TooLarge.into());
+            }
         }
         if previous {
             budget.add_response(bytes)?;
@@ -331,10 +361,11 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -
     };
     let mut next = Some(span.start.clone());
     'keys: while let Some(start) = next.take() {
-        let mut found = Vec::new();
+        let (mut found, mut found_bytes) = (Vec::new(), 0);
         scan(batch, &Span { start, end: span.end.clone() }, |stored| {
-            next = (found.len() + 1 == DELETE_BATCH_SIZE || keys::is_long_tree_key(&stored.key))
-                .then(|| stored.key.clone());
+            found_bytes += stored.scanned_bytes();
+            let is_full = found.len() + 1 == DELETE_BATCH_SIZE || found_bytes >= FETCHED_BYTES_MAX;
+            next = (is_full || keys::is_long_tree_key(&stored.key)).then(|| stored.key.clone());
             found.push(stored);
             Ok(next.is_none())
         })?;

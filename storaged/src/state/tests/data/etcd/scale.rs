@@ -416,11 +416,14 @@ fn a_wide_transaction_overwrites_more_than_it_holds_in_memory() {
     for key in 0..129 {
         space.steps([put_bytes(key, 70_000 + key, 0)]).unwrap();
     }
-    // Only copies of the old values are limited.
     let copy = |key| Step::Put { key: name(key), value: None, lease: Some(0), previous: false };
     let revision = space.revision();
-    assert_eq!(space.steps((0..129).map(copy)), Err(Rejection::TooLarge));
-    assert_eq!(space.steps((0..128).map(copy)), Ok(revision + 1));
+    let delete = Step::Delete { span: all(), previous: false };
+    assert_eq!(space.steps((0..129).map(copy).chain([delete])), Err(Rejection::TooLarge));
+    let unflushed = space.store.replica(ETCD_GROUP).unwrap().unflushed();
+    assert_eq!(space.steps((0..129).map(copy)), Ok(revision + 1));
+    let added = space.store.replica(ETCD_GROUP).unwrap().unflushed().saturating_sub(unflushed);
+    assert!(added < 140_000, "ETCD-32: {added} bytes of the copies are in memory");
     assert_eq!(space.steps((0..200).map(|key| put_bytes(key, 1, 0))), Ok(revision + 2));
     for key in 0..129 {
         let bytes_at = |revision| {
@@ -430,4 +433,42 @@ fn a_wide_transaction_overwrites_more_than_it_holds_in_memory() {
         assert_eq!([revision, revision + 1, revision + 2].map(bytes_at), [70_000 + key, 70_000 + key, 1]);
     }
     assert_eq!([revision + 1, revision + 2].map(|revision| space.count(revision)), [129, 200].map(Some));
+}
+
+/// ETCD-32: a put that names the stored value is the reference for outcomes, pairs and leaves.
+#[test]
+fn puts_that_keep_their_values_have_the_same_effect_as_ordinary_ones() {
+    let (mut spaces, mut next) = ([SCALE_LEVEL; 2].map(Space::at_level), random(7));
+    for round in 0..21 {
+        // Some values are large. Those that an entry of the same batch has written are not in the tree yet.
+        let fill = op((0..40).map(|key| put_bytes(key, key, 0)));
+        let mut steps: Vec<_> = (next(3)..40).step_by(2).map(|key| put_bytes(key, key, next(2))).collect();
+        let start = next(40);
+        steps.extend([range(all()), Step::Delete { span: span(start, start + next(9)), previous: true }, range(all())]);
+        let mut keeping = steps.clone();
+        for step in &mut keeping {
+            if let Step::Put { value, .. } = step {
+                *value = None;
+            }
+        }
+        let mut requests = [steps, keeping].into_iter();
+        let [reference, copied] = spaces.each_mut().map(|space| {
+            space.run_together(&[Op::Etcd(Box::new(GRANT)), fill.clone()]);
+            let ops = [op([put_bytes(30, 30, 0)]), op(requests.next().unwrap()), op([put_bytes(32, 32, 0)])];
+            let (before, outcomes) = (space.revision(), space.run_together(&ops));
+            let replica = space.store.replica(ETCD_GROUP).unwrap();
+            let leaves: Vec<_> = outcomes
+                .iter()
+                .map(|(index, _)| crate::state::store::verify::leaf_of(&replica, *index).unwrap().unwrap())
+                .collect();
+            (outcomes, space.changes(before), leaves, replica.with_state(|state| (state.digest, state.data_bytes)))
+        });
+        assert_eq!(reference, copied, "round {round}");
+        if round % 10 == 0 {
+            spaces[1].store.flush_all().unwrap();
+            spaces[1].store.maintain().unwrap();
+            spaces = spaces.map(Space::collect_and_restart);
+            spaces[1].store.verify_pairs(ETCD_GROUP).unwrap();
+        }
+    }
 }

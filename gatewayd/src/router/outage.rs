@@ -107,7 +107,7 @@ impl Router {
     }
 
     /// Whether a group has no leader, or one that has lost its majority.
-    pub(super) fn is_down(&self, group: GroupId) -> bool {
+    pub(crate) fn is_down(&self, group: GroupId) -> bool {
         self.view()
             .is_some_and(|view| view.group(group).is_none_or(|it| it.leader.is_none() || lacks_majority(&view, it)))
     }

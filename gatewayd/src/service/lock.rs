@@ -6,7 +6,7 @@
 
 use crate::auth::{Caller, Keys, ReadConsistency, Requirement};
 use crate::limits::pauses;
-use crate::router::{FINALIZE_TO_SPAN, Router, about_to_stop, unexpected_response};
+use crate::router::{FINALIZE_TO_SPAN, Freshness, Router, about_to_stop, unexpected_response};
 use crate::service::kv::{KvService, remaining_ms};
 use crate::service::lease::LeaseService;
 use crate::service::watch::{Watch, WatchService};
@@ -130,6 +130,9 @@ impl LockService {
             items.retain(|item| is_in_queue(name, item) || keeps_position(item, since));
         }
         items.sort_by_key(|item| item.create_revision);
+        if !keys_only {
+            self.kv.fill_lease_times(items.iter_mut().collect(), Freshness::Linearizable, deadline).await;
+        }
         Ok(v1::HoldersResponse { items, revision })
     }
 

@@ -103,8 +103,8 @@ async fn a_split_is_transparent_to_clients() {
     // LEASE-6: a lease can have keys in any partition. They are deleted when the lease is revoked or expires.
     other.put("k/o", "1").lease(&lease).await.unwrap();
     // A reader learns the expiry without access to the lease.
-    let mut request = v1::RangeRequest { prefix: Some("k/o".into()), correct_expiry: true, ..Default::default() };
-    assert_ne!(client.next_page(&mut request).await.unwrap().items[0].expires_unix_ms, 0);
+    let expires_ms = other.get("k/o").await.unwrap().unwrap().expires_unix_ms;
+    assert!(expires_ms > 0 && client.list(prefix("k/o")).await.unwrap().items[0].expires_unix_ms >= expires_ms);
     let exported = run_ok(&nodes[0], &["export", "--prefix", "k/o"]);
     let exported: serde_json::Value = serde_json::from_str(exported.lines().next().unwrap()).unwrap();
     assert!(mareedb_testbed::http::json_u64(&exported["expires_unix_ms"]) > Some(1), "{exported}");

@@ -1,7 +1,7 @@
 //! Serves the requests whose responses may be large within the response budget (BODY-2, ADR 64).
 
 use super::txn::is_historical_read;
-use super::{KvService, Page};
+use super::{KvService, Page, freshness};
 use crate::auth::Caller;
 use crate::limits::memory::{ITEM_OVERHEAD_BYTES, SMALL_BYTES, with_encoding};
 use crate::limits::responses::{Charged, Turn, results};
@@ -76,6 +76,21 @@ impl KvService {
     /// If there is none to spare, a short page shows whether the range has to queue at all. That read also waits for a
     /// leader or a revision, so that a request for an unavailable partition holds no memory that others need (PART-9).
     pub(crate) async fn page_in_turn(
+        &self,
+        caller: &Caller,
+        request: &v1::RangeRequest,
+        limit: u32,
+        turn: &mut Turn<'_>,
+    ) -> Result<Page, ApiError> {
+        let mut page = self.stored_page_in_turn(caller, request, limit, turn).await?;
+        let leased = Vec::from_iter(page.items.iter_mut().filter(|item| item.lease != 0));
+        let freshness = freshness(request.consistency, request.max_staleness_ms)?;
+        self.fill_lease_times(leased, freshness, turn.deadline()).await;
+        Ok(page)
+    }
+
+    /// Like [`Self::page_in_turn`], but leased keys outside the first partition have no expiry time.
+    pub(super) async fn stored_page_in_turn(
         &self,
         caller: &Caller,
         request: &v1::RangeRequest,

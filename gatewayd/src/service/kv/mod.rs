@@ -5,6 +5,7 @@ mod condition;
 pub(crate) mod convert;
 mod history;
 mod in_turn;
+mod lease_times;
 mod range;
 mod retention;
 mod signature;
@@ -286,10 +287,12 @@ impl KvService {
             revision: self.revision_for(caller, request.revision, request.at_unix_ms, deadline).await?,
         };
         let response = self.router.read(caller, kind, &request.key, query, freshness, deadline).await?;
-        Ok(v1::GetResponse {
-            age_ms: freshness.age_ms(self.router.age_of_read(freshness, &request.key, &response)),
-            item: response.items.into_iter().next().map(to_item),
-        })
+        let age_ms = freshness.age_ms(self.router.age_of_read(freshness, &request.key, &response));
+        let mut item = response.items.into_iter().next().map(to_item);
+        if let Some(item) = item.as_mut().filter(|item| item.lease != 0) {
+            Box::pin(self.fill_lease_times(vec![item], freshness, deadline)).await;
+        }
+        Ok(v1::GetResponse { age_ms, item })
     }
 }
 

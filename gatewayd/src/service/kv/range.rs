@@ -187,17 +187,16 @@ impl KvService {
         (request.keys_only, request.order, request.after) = (true, v1::Order::Key.into(), None);
         let (mut count, mut mixed_revisions, mut first) = (0, false, None);
         loop {
-            let page =
-                self.page_in_turn(caller, &request, self.router.page_items(0), &mut turn).await.map_err(|error| {
-                    match count {
-                        1.. if Instant::now() >= deadline => ApiError::new(
-                            error.code,
-                            format!("the count timed out after {count} keys, before the end of the range"),
-                        )
-                        .with_remedy("Increase timeout_ms, or count a smaller range."),
-                        _ => error,
-                    }
-                })?;
+            let page = self.stored_page_in_turn(caller, &request, self.router.page_items(0), &mut turn).await.map_err(
+                |error| match count {
+                    1.. if Instant::now() >= deadline => ApiError::new(
+                        error.code,
+                        format!("the count timed out after {count} keys, before the end of the range"),
+                    )
+                    .with_remedy("Increase timeout_ms, or count a smaller range."),
+                    _ => error,
+                },
+            )?;
             turn.release();
             count += page.items.len() as u64;
             mixed_revisions |= page.is_mixed();

@@ -6,7 +6,7 @@ use crate::auth::ReadConsistency;
 use crate::router::unexpected_response;
 use mareedb_api::ApiError;
 use mareedb_ipc::wire::stable::command::Item;
-use mareedb_ipc::wire::stable::local_query::{LeaseStatus, LocalQueryKind, LocalQueryResponse};
+use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::world::wall_ms;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -18,29 +18,9 @@ const TOLERANCE_MS: u64 = 1_000;
 const ENTRY_AGE_MS_MAX: u64 = 2_000;
 
 impl KvService {
-    /// Fills in the expiry of leased items outside the first partition, which alone knows it.
-    async fn fill_lease_expiry(&self, items: &mut [Item], deadline: Instant) -> Result<(), ApiError> {
-        let expiries = items.iter_mut().filter_map(|item| item.expiry.as_mut());
-        let mut missing: Vec<_> = expiries.filter(|expiry| expiry.lease != 0 && expiry.unix_ms == 0).collect();
-        missing.sort_by_key(|expiry| expiry.lease);
-        let (limit, mut leases) = (u32::try_from(missing.len()).unwrap_or(u32::MAX), Vec::<LeaseStatus>::new());
-        for expiry in missing {
-            if leases.last().is_none_or(|last| last.id < expiry.lease) {
-                leases = self.router.leases_from(expiry.lease, limit, ReadConsistency::Linearizable, deadline).await?;
-            }
-            match leases.binary_search_by_key(&expiry.lease, |lease| lease.id) {
-                Ok(at) => expiry.unix_ms = leases[at].unix_ms,
-                Err(_) if leases.is_empty() => break,
-                Err(_) => {}
-            }
-        }
-        Ok(())
-    }
-
     /// Postpones the reported expiry of each item with a TTL by the time for which its partition's expiry clock was
     /// paused.
     pub(crate) async fn correct_expiry(&self, items: &mut [Item], deadline: Instant) -> Result<(), ApiError> {
-        self.fill_lease_expiry(items, deadline).await?;
         // Maps each partition to a Unix time and the value of its expiry clock at that time.
         let mut clocks = BTreeMap::new();
         for item in items {

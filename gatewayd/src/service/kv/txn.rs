@@ -1,9 +1,11 @@
 //! Translates transaction requests into log commands.
 
 use super::convert::{self, Lifetime, to_result};
+use super::lease_times::items_of;
 use super::range::{bounds, key_range};
 use super::{Identity, KvService, TXN_BOUND_BYTES_MAX, check_bounds};
 use crate::auth::Caller;
+use crate::router::Freshness;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::bounds::OUTCOME_BYTES_MAX;
 use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Move, Op, Order, Take, Txn};
@@ -80,6 +82,7 @@ impl KvService {
         for (at, result) in if outcome.succeeded { success } else { failure } {
             results.insert(at.min(results.len()), result);
         }
+        self.fill_lease_times(items_of(&mut results), Freshness::Linearizable, deadline).await;
         Ok(v1::TxnResponse { succeeded: outcome.succeeded, revision: outcome.revision.0, results })
     }
 

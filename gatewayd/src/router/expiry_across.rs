@@ -1,66 +1,90 @@
-//! Expires the keys whose `on_expiry` put writes to another partition, each in a transaction of its own.
+//! Expires keys in transactions across partitions.
 //!
-//! A partition reports such a key for as long as it is due, so any node may take this step, and repeat it.
+//! A partition reports a key whose `on_expiry` put writes to another partition for as long as it is due, so any node
+//! may expire it, and repeat that.
 
 use super::{AttemptError, Router};
+use bytes::Bytes;
 use futures::StreamExt;
 use mareedb_api::ApiError;
 use mareedb_ipc::two_phase::Transaction;
-use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Item, Op, Txn};
+use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Item, Op, Txn, TxnResult};
 use mareedb_ipc::wire::stable::shared_lease::Ending;
+use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 /// Maximum number of keys that one partition's report expires concurrently.
 const CONCURRENCY_MAX: usize = 64;
 
+/// Returns the other key, if any, that an item's expiry writes.
+pub(super) fn target_of(item: &Item) -> Option<&Bytes> {
+    item.expiry.as_ref()?.target(&item.key)
+}
+
+/// Returns the transaction that deletes these items and executes their puts, unless one of them has changed.
+///
+/// As within a partition, the items expire in order. One that an earlier put has overwritten no longer expires, and
+/// the first put to a target prevails.
+pub(super) fn expiry_of(items: &[Item], ending: &Ending) -> Transaction {
+    let (mut writes, mut targets) = (BTreeMap::new(), BTreeSet::new());
+    for item in items {
+        if targets.contains(&item.key) {
+            continue;
+        }
+        writes.insert(&item.key, None);
+        if let Some(put) = item.expiry.as_ref().and_then(|expiry| expiry.on_expiry.as_ref())
+            && (put.key == item.key || targets.insert(&put.key))
+        {
+            writes.insert(&put.key, Some(put.value.as_ref().unwrap_or(&item.value)));
+        }
+    }
+    let is_unchanged = |item: &Item| Compare {
+        key: item.key.clone(),
+        target: CompareTarget::ModRevision(item.mod_revision.0),
+        op: CompareOp::Equal,
+    };
+    let write = |(key, value): (&Bytes, Option<&Bytes>)| match value {
+        Some(value) => Op::Put { key: key.clone(), value: value.clone() },
+        None => Op::Delete { key: key.clone() },
+    };
+    let (compare, success) = (items.iter().map(is_unchanged).collect(), writes.into_iter().map(write).collect());
+    Transaction {
+        txn: Txn { compare, success, failure: Vec::new() },
+        by: if let Ending::RevokedBy(user) = ending { user.clone() } else { String::new() },
+        is_expiry: *ending == Ending::Expired,
+        ignores_quota: true,
+        ..Transaction::default()
+    }
+}
+
 impl Router {
-    /// Deletes these items and executes their puts, unless they have changed. A put yields to a write of its target
-    /// after `ended_at` (LEASE-9). Tries all items, and then returns the first error.
-    pub(crate) async fn expire_across(
-        &self,
-        items: Vec<Item>,
-        ending: &Ending,
-        ended_at: Option<Revision>,
-        deadline: Instant,
-    ) -> Result<(), ApiError> {
-        let expiries: Vec<_> =
-            items.into_iter().map(|item| self.expire_item(item, ending, ended_at, deadline)).collect();
+    /// Expires each of these items in a transaction of its own. Tries all items, and then returns the first error.
+    pub(crate) async fn expire_across(&self, items: Vec<Item>, deadline: Instant) -> Result<(), ApiError> {
+        let expiries: Vec<_> = items.into_iter().map(|item| self.expire_item(item, deadline)).collect();
         let results: Vec<_> = futures::stream::iter(expiries).buffer_unordered(CONCURRENCY_MAX).collect().await;
         results.into_iter().collect()
     }
 
-    async fn expire_item(
-        &self,
-        item: Item,
-        ending: &Ending,
-        ended_at: Option<Revision>,
-        deadline: Instant,
-    ) -> Result<(), ApiError> {
-        let put = item.expiry.and_then(|expiry| expiry.on_expiry).ok_or_else(super::unexpected_response)?;
-        // PART-9: the caller has other keys to expire, and comes back to this one.
-        self.leader_of(self.partition_of(&put.key).group).map_err(AttemptError::into_api_error)?;
-        let written = |key, op, at: Revision| Compare { key, target: CompareTarget::ModRevision(at.0), op };
-        let deletion = Txn {
-            compare: vec![written(item.key.clone(), CompareOp::Equal, item.mod_revision)],
-            success: vec![Op::Delete { key: item.key }],
-            failure: Vec::new(),
-        };
-        let mut with_put = deletion.clone();
-        with_put.compare.extend(ended_at.map(|at| written(put.key.clone(), CompareOp::Less, at.next())));
-        with_put.success.push(Op::Put { key: put.key, value: put.value.unwrap_or(item.value) });
-        if !self.run_expiry(with_put, ending, deadline).await? && ended_at.is_some() {
-            self.run_expiry(deletion, ending, deadline).await?;
+    async fn expire_item(&self, item: Item, deadline: Instant) -> Result<(), ApiError> {
+        let transaction = expiry_of(&[item], &Ending::Expired);
+        self.check_leaders_of_puts(&transaction)?;
+        self.run_expiry(&transaction, deadline).await.map(drop)
+    }
+
+    /// PART-9: a caller that has other keys to expire does not wait for a target's partition, but comes back later.
+    pub(super) fn check_leaders_of_puts(&self, transaction: &Transaction) -> Result<(), ApiError> {
+        for op in &transaction.txn.success {
+            if let Op::Put { key, .. } = op {
+                self.leader_of(self.partition_of(key).group).map_err(AttemptError::into_api_error)?;
+            }
         }
         Ok(())
     }
 
-    /// Returns whether the transaction's comparisons have held.
-    async fn run_expiry(&self, txn: Txn, ending: &Ending, deadline: Instant) -> Result<bool, ApiError> {
-        let by = if let Ending::RevokedBy(user) = ending { user.clone() } else { String::new() };
-        let transaction =
-            Transaction { txn, by, idempotency: None, is_expiry: *ending == Ending::Expired, ignores_quota: true };
+    pub(super) async fn run_expiry(&self, transaction: &Transaction, deadline: Instant) -> Result<TxnResult, ApiError> {
         let allow_retry = || std::future::ready(Ok(()));
-        Ok(Box::pin(self.transact_across("expire", &transaction, allow_retry, deadline)).await?.succeeded)
+        let result = Box::pin(self.transact_across("expire", transaction, allow_retry, deadline)).await?;
+        self.observe_revision(result.revision);
+        Ok(result)
     }
 }

@@ -12,6 +12,7 @@ mod etcd_limits;
 mod expiry_across;
 mod format_level;
 mod leader;
+mod lease_ends;
 pub(crate) mod leases;
 mod local_query;
 mod metadata;

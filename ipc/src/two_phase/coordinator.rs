@@ -141,6 +141,7 @@ impl Attempt<'_> {
     }
 
     fn hold(&self, at: usize, part: &Part, result: Option<TxnResult>) -> Proposal {
+        let is_first = self.partitions[at].range.start.is_empty();
         let hold = Hold {
             origin: UNNUMBERED,
             id: self.id,
@@ -153,6 +154,7 @@ impl Attempt<'_> {
             waits: self.waits(),
             is_expiry: self.transaction.is_expiry,
             ignores_quota: self.transaction.ignores_quota || !part.adds_data,
+            ends_leases: if is_first { self.transaction.ends_leases.clone() } else { Vec::new() },
             times_late: self.times_late,
             piece: None,
         };

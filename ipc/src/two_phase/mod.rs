@@ -34,6 +34,8 @@ pub struct Transaction {
     pub is_expiry: bool,
     /// Whether the quota and the free disk space are ignored, as they are for the `on_expiry` put of a key.
     pub ignores_quota: bool,
+    /// The closed leases that end with the `success` branch. The transaction must have a part in the first partition.
+    pub ends_leases: Vec<u64>,
 }
 
 /// How an attempt acquires its holds.
@@ -79,6 +81,7 @@ impl Proposal {
                 by: String::new(),
                 idempotency: None,
                 result: None,
+                ends_leases: Vec::new(),
                 replaces: whole.replaces || number > 0,
                 piece: Some(Piece { bytes: encoded.slice_ref(bytes), is_last: number + 1 == count }),
                 ..**whole

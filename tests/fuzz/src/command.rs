@@ -411,6 +411,7 @@ fn two_phase_steps() -> Vec<Step> {
             waits: true,
             is_expiry: false,
             ignores_quota: false,
+            ends_leases: Vec::new(),
             times_late: 0,
             piece: None,
         }))

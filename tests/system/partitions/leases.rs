@@ -1,7 +1,8 @@
 //! Tests that a lease with keys in several partitions ends at one point for all of them.
 
 use super::{client_at, run_ok};
-use crate::support::{TIMEOUT, healthy, test_cluster};
+use crate::support::{TIMEOUT, healthy, metric, test_cluster};
+use mareedb_api::v1::{self, op::Op};
 use mareedb_client::prefix;
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::json_u64;
@@ -36,14 +37,62 @@ async fn lease_8_an_expired_holder_cannot_touch_the_key_of_its_successor() {
     assert_eq!(client.get("service/primary").await.unwrap().unwrap().value, "new");
 }
 
-/// Revokes a lease, and returns whether it had adopters. Only then does its key `a/LEASE` outlast the first entry.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lease_11_an_expiry_deletes_all_keys_and_runs_their_puts_at_one_revision() {
+    let testbed = healthy(test_cluster(1, "")).await;
+    let (node, client) = (&testbed.cluster.nodes[0], client_at(&testbed.cluster.nodes[0]));
+    run_ok(node, &["partition", "split", "g", "m", "t"]);
+    let lease = grant(node, "5s").parse().unwrap();
+    let mut txn = client.txn();
+    for (key, target) in [("a", None), ("h", Some("i")), ("n", Some("z")), ("o", Some("b"))] {
+        txn = txn.then(leased_put(key.into(), lease, target));
+    }
+    txn.await.unwrap();
+    let mut watch = client.watch(prefix("")).await.unwrap();
+    let changes = timeout(TIMEOUT, watch.changes()).await.unwrap().unwrap();
+    let keys = Vec::from_iter(changes.iter().filter(|it| it.revision == changes[0].revision).map(|it| it.key.clone()));
+    assert_eq!(keys, ["a", "b", "h", "i", "n", "o", "z"], "LEASE-11");
+    assert!(changes[0].expired);
+    assert_eq!(client.get("z").await.unwrap().unwrap().value, "n");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lease_9_a_lease_that_needs_several_revisions_runs_its_puts_first() {
+    let testbed = healthy(test_cluster(1, "")).await;
+    let (node, client) = (&testbed.cluster.nodes[0], client_at(&testbed.cluster.nodes[0]));
+    run_ok(node, &["partition", "split", "m"]);
+    let lease = grant(node, "10m");
+    let put = |key: String, target| leased_put(key, lease.parse().unwrap(), target);
+    for batch in 0..42 {
+        let puts = (0..100).map(|number| put(format!("x/{batch}/{number}"), None));
+        puts.fold(client.txn(), |txn, put| txn.then(put)).await.unwrap();
+    }
+    client.txn().then(put("a".into(), None)).then(put("z".into(), Some("b"))).await.unwrap();
+    let revoked_at = revoke(node, &lease).await;
+    let left = client.list_by(v1::RangeRequest { revision: revoked_at, ..Default::default() }).await.unwrap().items;
+    assert_eq!(Vec::from_iter(left.iter().map(|item| item.key.clone())), ["b"], "LEASE-11");
+    let mut after_put = v1::RangeRequest { revision: left[0].mod_revision, limit: 1, ..Default::default() };
+    assert_eq!(client.next_page(&mut after_put).await.unwrap().items[0].key, "a", "LEASE-9");
+}
+
+fn leased_put(key: String, lease: u64, target: Option<&'static str>) -> Op {
+    let on_expiry = target.map(|key| v1::OnExpiry { key: key.into(), value: None });
+    Op::Put(v1::op::Put { key: key.clone().into(), value: key.into(), ttl_ms: 0, lease, on_expiry })
+}
+
+/// Revokes a lease, and returns the revision of its end.
+async fn revoke(node: &Node, lease: &str) -> u64 {
+    let path = format!("/v1/leases/{lease}?timeout_ms=20000");
+    let revoked = node.client().request(http::Method::DELETE, &path, &[], Default::default(), TIMEOUT).await.unwrap();
+    json_u64(&revoked.json()["revision"]).unwrap_or_else(|| panic!("{revoked:?}"))
+}
+
+/// Revokes a lease, and returns whether it had adopters. It then takes at least five entries instead of one: the
+/// revocation, two that close it, a hold and a round.
 async fn revoke_had_adopters(node: &Node, lease: &str) -> bool {
-    let (mut client, path) = (node.client(), format!("/v1/leases/{lease}"));
-    let revoked = client.request(http::Method::DELETE, &path, &[], Default::default(), TIMEOUT).await.unwrap();
-    let path = format!("/v1/kv/a/{lease}?revision={}", json_u64(&revoked.json()["revision"]).unwrap());
-    let read = client.request(http::Method::GET, &path, &[], Default::default(), TIMEOUT).await.unwrap();
-    assert!(read.status == 200 || read.status == 404, "{read:?}");
-    read.status == 200
+    let before = metric(node, "mareedb_entries_applied_total").await;
+    revoke(node, lease).await;
+    metric(node, "mareedb_entries_applied_total").await >= before + 5
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

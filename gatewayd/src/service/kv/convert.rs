@@ -128,8 +128,8 @@ pub(super) fn to_result(result: OpResult) -> v1::OpResult {
         | OpResult::Restore { .. }
         | OpResult::Etcd(_)
         | OpResult::ExpiresElsewhere { .. }
-        | OpResult::LeasesEnded { .. }
-        | OpResult::LeasesEndedAt { .. } => {
+        | OpResult::LeasesReleased { .. }
+        | OpResult::LeasesClosed(_) => {
             return v1::OpResult::default();
         }
     };

@@ -1,9 +1,9 @@
 //! Leases across partitions. The first partition stores all leases. Another partition *adopts* a lease when one of its
 //! keys is attached to it, and deletes those keys once the lease has expired or been revoked (LEASE-6).
 //!
-//! Normally, the node that ends a lease tells its adopters ([`super::endings`]). The periodic check in this module
-//! covers an end that waits for another adopter, leases that a split has copied, and clusters below format level 5.
-//! It also makes a recovered partition adopt its leases again.
+//! From format level 5, the transaction that ends a lease deletes those keys ([`super::endings`]). The periodic check
+//! in this module then removes only the adopter's record. It deletes keys below that level, and after a recovery. It
+//! also makes a recovered partition adopt its leases again.
 
 use super::expiry::{expire_due, expiring};
 use super::first_keys::FirstKeys;

@@ -8,7 +8,6 @@ use futures::stream::FuturesUnordered;
 use mareedb_ipc::wire::stable::command::{Item, Op, OpResult, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::etcd::EtcdRequest;
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse, ReplicaStatus};
-use mareedb_ipc::wire::stable::shared_lease::Ending;
 use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId};
 use mareedb_ipc::world::wall_ms;
 use mareedb_planted::planted;
@@ -121,7 +120,7 @@ async fn run_expiries_across(router: &Router, mut reported: mpsc::Receiver<Vec<I
             // A key that has not expired is reported again.
             Some(_) = running.next() => {}
             Some(items) = reported.recv(), if running.len() < REPORTS_RUNNING_MAX => {
-                running.push(router.expire_across(items, &Ending::Expired, None, Instant::now() + PROPOSAL_TIMEOUT));
+                running.push(router.expire_across(items, Instant::now() + PROPOSAL_TIMEOUT));
             }
             else => return,
         }

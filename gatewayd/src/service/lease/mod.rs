@@ -17,7 +17,9 @@ use crate::router::leases::LeaseUse;
 use crate::router::{Router, lease_unknown};
 use crate::service::kv::KvService;
 use crate::service::kv::convert::check_ttl;
+use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Op, OpResult};
 use mareedb_ipc::wire::stable::local_query::LeaseStatus;
 use std::sync::Arc;
@@ -82,18 +84,23 @@ impl LeaseService {
     ) -> Result<v1::RevokeResponse, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
         let grant = self.router.allow_lease(caller, request.lease, LeaseUse::Revoke, deadline).await?;
-        let entry = self.router.audit_revocation(caller, &grant, request.lease, deadline).await?;
+        let mut entry = self.router.audit_revocation(caller, &grant, request.lease, deadline).await?;
         let op = Op::Revoke { lease: request.lease };
         let outcome = self.kv.write_one(caller, "revoke", op, &request.idempotency_key, deadline).await;
-        if let Some(mut entry) = entry {
+        if let Some(entry) = &mut entry {
             entry.set_outcome(outcome.as_ref().map(|(revision, _)| *revision));
         }
         let (revision, mut result) = outcome?;
         if result == Some(OpResult::Done) {
             // The lease has keys in other partitions, which must close it first.
-            self.router.complete_revocation(request.lease, deadline).await.map_err(revocation_pending)?;
+            let ended_at = self.router.complete_revocation(request.lease, Revision(revision), deadline).await;
+            let Revision(revision) = ended_at.map_err(revocation_pending)?;
+            if let Some(entry) = &mut entry {
+                entry.set_outcome(Ok(revision));
+            }
             return Ok(v1::RevokeResponse { revision });
         }
+        drop(entry);
         // The lease is already revoked. If this loop fails, the leader deletes the remaining keys.
         while let Some(OpResult::Expire { more: true }) = result {
             let outcome = self.kv.write_one(Caller::internal(), "revoke", Op::ExpireDue, "", deadline).await;
@@ -117,8 +124,9 @@ impl LeaseService {
         let (lease, deadline) = (request.lease, self.router.deadline(request.timeout_ms)?);
         self.router.allow_lease(caller, lease, LeaseUse::Inspect, deadline).await?;
         let _slot = self.router.admit(Kind::Other)?;
-        let status = self.live_lease(lease, deadline).await?;
         let (mut keys, more) = self.keys_of_lease(lease, ReadConsistency::Linearizable, deadline).await?;
+        // LEASE-11: if its end has deleted keys before they were read, the first partition has applied that by now.
+        let status = self.live_lease(lease, deadline).await?;
         // ACCESS-2: the reads may have waited.
         let grant =
             self.router.allow(caller, "leases", Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
@@ -135,6 +143,10 @@ impl LeaseService {
         let deadline = self.router.deadline(request.timeout_ms)?;
         self.router.allow_keys(caller, "leases", Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
         let _slot = self.router.admit(Kind::Other)?;
+        if self.router.uses_tickets() {
+            // LEASE-11: a transaction may have ended a lease.
+            self.router.finish_transactions(&[(Bytes::new(), Bytes::from_static(&[0]))], deadline).await?;
+        }
         let mut after = request.after;
         // Skip pages without visible leases, because an empty page tells the client that the list is complete.
         let leases = loop {

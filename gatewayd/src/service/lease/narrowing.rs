@@ -116,7 +116,7 @@ mod tests {
             |group, op| {
                 let Op::SharedLease(step) = op else { panic!("{op:?}") };
                 steps.push((group.0, *step));
-                Ok(OpResult::LeasesEnded { leases: vec![3], more: false })
+                Ok(OpResult::LeasesReleased { leases: vec![3] })
             },
         );
         narrowing.await.unwrap();

@@ -43,6 +43,11 @@ impl OnExpiry {
 }
 
 impl Expiry {
+    /// Returns the key that the `on_expiry` put writes, unless that is the expiring `key` itself.
+    pub fn target(&self, key: &[u8]) -> Option<&Bytes> {
+        self.on_expiry.as_ref().map(|put| &put.key).filter(|target| *target != key)
+    }
+
     /// Returns an upper bound on the encoded size in bytes.
     pub fn bytes(&self) -> usize {
         /// Space for three integers, two length prefixes and the `Option` tags.

@@ -263,19 +263,20 @@ fn commands_and_operations_of_level_4() {
 #[test]
 fn shared_leases() {
     use super::local_query::{LocalQueryKind, LocalQueryResponse};
-    use super::shared_lease::{Ending, LeaseStep, SharedLease};
+    use super::shared_lease::{ClosedKeys, Ending, LeaseStep, SharedLease};
     let range = (letter("a"), letter("b"));
     assert_encodings(vec![(Op::SharedLease(Box::new(LeaseStep::Close { leases: vec![4] })), "13 02 01 04")]);
     assert_encodings(vec![
         (LeaseStep::Share { lease: 4, range: range.clone() }, "00 04 0161 0162"),
         (LeaseStep::Adopt { lease: 4, shared_at: Revision(5) }, "01 04 05"),
-        (LeaseStep::End { leases: vec![4], has_expired: true, ended_at: Some(Revision(5)) }, "03 0104 01 0105"),
-        (LeaseStep::Forget { leases: vec![4] }, "04 0104"),
-        (LeaseStep::Release { leases: vec![4] }, "05 0104"),
-        (LeaseStep::Narrow { leases: vec![4], range: range.clone(), released_at: Revision(5) }, "06 0104 0161 0162 05"),
+        (LeaseStep::Release { leases: vec![4] }, "03 0104"),
+        (LeaseStep::Narrow { leases: vec![4], range: range.clone(), released_at: Revision(5) }, "04 0104 0161 0162 05"),
     ]);
-    assert_encodings(vec![(OpResult::LeasesEnded { leases: vec![4], more: false }, "0c 0104 00")]);
-    assert_encodings(vec![(OpResult::LeasesEndedAt { leases: vec![(4, Revision(5))], more: false }, "0d 01 04 05 00")]);
+    let closed = ClosedKeys { items: Vec::new(), unlisted_from: Some(3), ended: vec![(4, Revision(5))] };
+    assert_encodings(vec![
+        (OpResult::LeasesReleased { leases: vec![4] }, "0c 0104"),
+        (OpResult::LeasesClosed(Box::new(closed)), "0d 00 0103 01 04 05"),
+    ]);
     assert_encodings(vec![(Ending::Expired, "00"), (Ending::RevokedBy("u".into()), "01 0175")]);
     assert_encodings(vec![
         (LocalQueryKind::SharedLease { id: 4 }, "0f 04"),
@@ -411,6 +412,7 @@ fn transactions_across_partitions() {
         waits: true,
         is_expiry: false,
         ignores_quota: true,
+        ends_leases: vec![4],
         times_late: 2,
         piece: Some(Piece { bytes: letter("p"), is_last: true }),
     };
@@ -422,7 +424,7 @@ fn transactions_across_partitions() {
     assert_encodings(vec![
         (
             Command::Hold(Box::new(hold)),
-            "0e 030504 09 00 0102016b 00 0175 01016907 0101060100 01 00 01 00 01 02 01017001",
+            "0e 030504 09 00 0102016b 00 0175 01016907 0101060100 01 00 01 00 01 0104 02 01017001",
         ),
         (Command::Release { id }, "0f 09"),
         (Command::Commit(Box::new(commit)), "10 030504 09 01 020201 0101 08 0101060100"),

@@ -1,8 +1,9 @@
 //! Leases whose keys lie in several partitions (ADR 58). Since level 5.
 //!
 //! The first partition stores every lease, together with the key ranges that may have *adopted* it. Such a lease is
-//! *closed* in all of those ranges before any partition deletes one of its keys.
+//! *closed* in all of those ranges before a transaction deletes its keys and ends it.
 
+use super::command::Item;
 use crate::wire::Revision;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -32,23 +33,10 @@ pub enum LeaseStep {
         /// The revision of the [`LeaseStep::Share`] for this partition.
         shared_at: Revision,
     },
-    /// Stops the keys of another partition from attaching to these leases. It deletes nothing.
+    /// Stops keys from attaching to leases that the first partition has closed, and lists those that they have. It
+    /// deletes nothing.
     Close {
-        /// The lease ids.
-        leases: Vec<u64>,
-    },
-    /// Removes the keys of leases that are closed everywhere, first in the first partition and then in the others.
-    End {
-        /// The lease ids.
-        leases: Vec<u64>,
-        /// Whether they expired instead of being revoked.
-        has_expired: bool,
-        /// The revision of this step in the first partition, or `None` if this is that step.
-        ended_at: Option<Revision>,
-    },
-    /// Removes ended leases from the first partition, once their keys are gone everywhere.
-    Forget {
-        /// The lease ids.
+        /// The lease ids, in ascending order.
         leases: Vec<u64>,
     },
     /// Undoes the adoption of those leases that have no keys in this partition, unless it is recent.
@@ -83,15 +71,21 @@ pub struct SharedLease {
     pub id: u64,
     /// The end of the first partition's own range, or empty if it holds all keys.
     pub first_end: Bytes,
-    /// The sorted ranges in which the lease may have keys. They include the first partition only once it has ended.
+    /// The sorted ranges beyond the first partition in which the lease may have keys.
     pub adopters: Vec<(Bytes, Bytes)>,
     /// Set if the lease accepts no more renewals, and ends as soon as its adopters have closed it.
     pub ending: Option<Ending>,
 }
 
-impl SharedLease {
-    /// Returns whether the lease has ended, so that only the removal of its keys remains.
-    pub fn has_ended(&self) -> bool {
-        self.adopters.first().is_some_and(|(start, _)| start.is_empty())
-    }
+/// What partitions report about closed leases.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClosedKeys {
+    /// Their keys. A key has its value only if its `on_expiry` put needs that.
+    pub items: Vec<Item>,
+    /// The first lease whose keys have not all fitted. A partition lists the keys that have a
+    /// [target](super::expiry::Expiry::target) before the others of their lease.
+    pub unlisted_from: Option<u64>,
+    /// The leases that have already ended, each with the revision of its end, or a later one if that is forgotten. Only
+    /// the first partition reports them.
+    pub ended: Vec<(u64, Revision)>,
 }

@@ -5,7 +5,7 @@ use super::etcd::{EtcdRequest, EtcdResult};
 use super::expiry::{KeyLifetime, OnExpiry};
 use super::log::KeyRange;
 use super::restore::{Replacement, RestoreStep};
-use super::shared_lease::LeaseStep;
+use super::shared_lease::{ClosedKeys, LeaseStep};
 use crate::wire::Revision;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -410,22 +410,15 @@ pub enum OpResult {
     },
     /// The result of `Etcd`. Since level 4.
     Etcd(EtcdResult),
-    /// The result of [`LeaseStep::End`] or [`LeaseStep::Release`] in an adopter. Since level 5.
-    LeasesEnded {
+    /// The result of [`LeaseStep::Release`]. Since level 5.
+    LeasesReleased {
         /// The leases whose adoption is over.
         leases: Vec<u64>,
-        /// Whether keys remain, so that the step must be repeated.
-        more: bool,
     },
-    /// The result of [`LeaseStep::End`] in the first partition. Since level 5.
-    LeasesEndedAt {
-        /// The leases that are not forgotten yet, each with the revision at which it has ended.
-        leases: Vec<(u64, Revision)>,
-        /// Whether keys remain, so that the step must be repeated.
-        more: bool,
-    },
-    /// A result of `ExpireDue`, [`LeaseStep::Close`] and [`LeaseStep::End`]. The caller expires these keys in
-    /// transactions across partitions, and then repeats the operation. Since level 5.
+    /// The result of [`LeaseStep::Close`]. Since level 5.
+    LeasesClosed(Box<ClosedKeys>),
+    /// A result of `ExpireDue`. The caller expires these keys in transactions across partitions, and then repeats the
+    /// operation. Since level 5.
     ExpiresElsewhere {
         /// Keys that are due, and whose `on_expiry` put writes a key of another partition.
         items: Vec<Item>,

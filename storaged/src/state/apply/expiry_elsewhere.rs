@@ -73,7 +73,7 @@ pub(super) fn keys_of_lease(batch: &Batch, lease: u64, limit: usize) -> Result<V
     Ok(found)
 }
 
-/// Reports the keys of a closed lease, as far as they fit.
+/// Reports the keys of an ended lease, as far as they fit.
 pub(super) fn report_lease(batch: &mut Batch, lease: u64) -> Result<(), StoreError> {
     let room = KEYS_MAX - batch.written.elsewhere.items.len();
     if room > 0 {

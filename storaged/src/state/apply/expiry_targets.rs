@@ -1,7 +1,7 @@
 //! Protects the targets of `on_expiry` puts from a lease that has ended in an earlier entry (LEASE-9).
 //!
 //! Such a put must yield to any later change of its target. A deleted key has no version to compare, and the history
-//! differs between replicas. From the moment a lease is closed, each of its targets therefore has a `w` pair, which
+//! differs between replicas. While an ended lease still has keys, each of its targets therefore has a `w` pair, which
 //! records deletions. The `j` pairs index the keys that have a target, so that the others need not be read.
 
 use super::batch::Batch;
@@ -21,7 +21,7 @@ use std::ops::Bound;
 
 /// Returns the other key, if any, that the end of a key's lease writes.
 fn target_of<'a>(key: &[u8], expiry: &'a Expiry) -> Option<&'a Bytes> {
-    expiry.on_expiry.as_ref().map(|put| &put.key).filter(|target| expiry.lease != 0 && *target != key)
+    expiry.target(key).filter(|_| expiry.lease != 0)
 }
 
 fn may_have_targets(batch: &Batch) -> bool {
@@ -77,8 +77,7 @@ pub(super) fn visit_sources(
     })
 }
 
-/// Starts to track the targets of a lease. Must be called once, when it is first stored as closed or with the revision
-/// of its end.
+/// Starts to track the targets of a lease. Must be called once, when it is first stored with the revision of its end.
 pub(super) fn track(batch: &mut Batch, lease: u64) -> Result<(), StoreError> {
     let mut sources = BTreeMap::<Vec<u8>, u64>::new();
     visit_sources(batch, lease, |_, target| {
@@ -92,12 +91,17 @@ pub(super) fn track(batch: &mut Batch, lease: u64) -> Result<(), StoreError> {
     Ok(())
 }
 
+/// Returns whether an ended lease still has a key with a target.
+pub(super) fn are_any_tracked(batch: &Batch) -> Result<bool, StoreError> {
+    Ok(may_have_targets(batch) && !batch.range(b"w".to_vec(), after_prefix(b"w"), 1)?.is_empty())
+}
+
 /// Removes a version that is no longer current from the index, and stops tracking its target.
 pub(super) fn untrack(batch: &mut Batch, key: &[u8], expiry: &Expiry) -> Result<(), StoreError> {
     let Some(target) = target_of(key, expiry).filter(|_| batch.state.level >= TICKET_LEVEL) else { return Ok(()) };
     batch.remove(keys::expiry_source(expiry.lease, key))?;
     let pair = keys::expiry_target(target);
-    let is_tracked = |lease: Lease| lease.closed_at().or(lease.ended_at()).is_some();
+    let is_tracked = |lease: Lease| lease.ended_at().is_some();
     if let Some(target) = batch.read::<ExpiryTarget>(&pair)?
         && batch.read(&keys::lease(expiry.lease))?.is_some_and(is_tracked)
     {

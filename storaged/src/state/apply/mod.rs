@@ -9,6 +9,7 @@
 mod abandoned_restore;
 pub(super) mod batch;
 mod bulk_delete;
+mod closed_keys;
 mod dedup;
 pub(super) mod elections;
 pub(super) mod etcd;

@@ -211,9 +211,10 @@ fn invalid_item(state: &StateRecord, item: &Item, above: Revision, has_lease: bo
 fn is_native_result(outcome: &[u8]) -> bool {
     let Ok(Outcome::Done(done)) = records::read(outcome) else { return false };
     planted!(EtcdResultRestored => return true);
-    !done.results.iter().any(|result| {
-        matches!(result, OpResult::Etcd(_) | OpResult::LeasesEnded { .. } | OpResult::LeasesEndedAt { .. })
-    })
+    !done
+        .results
+        .iter()
+        .any(|result| matches!(result, OpResult::Etcd(_) | OpResult::LeasesReleased { .. } | OpResult::LeasesClosed(_)))
 }
 
 /// Returns whether the etcd key space can contain a record. Its first write has revision 2.

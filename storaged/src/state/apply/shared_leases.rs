@@ -1,14 +1,13 @@
 //! Leases whose keys lie in several partitions (ADR 58).
 //!
 //! The first partition records which ranges adopt a lease. When the lease expires or is revoked, it is closed there and
-//! then in each adopter. Only after that does any partition remove its keys (LEASE-8). The first partition forgets the
-//! lease when they are all gone (LEASE-11).
+//! then in each adopter. Only after that (LEASE-8) does one transaction delete its keys and end it (LEASE-11).
 
 use super::batch::Batch;
 use super::expiry::{self, add_due, live_lease, unschedule_check};
 use super::two_phase::conflicts;
 use super::txn::Abort;
-use super::{expiry_elsewhere, expiry_targets};
+use super::{closed_keys, expiry_elsewhere, expiry_targets};
 use crate::state::error::StoreError;
 use crate::state::keys::{self, Due};
 use crate::state::records::{Adopters, Lease, LeaseMarks, NEVER, Sharing, StateRecord};
@@ -56,22 +55,15 @@ pub(super) fn run(batch: &mut Batch, step: &LeaseStep) -> Result<OpResult, Abort
             let sharing = Some(Sharing::Live(*shared_at, Adopters::default()));
             batch.put(keys::lease(*id), &Lease { sharing, ..expiry::ADOPTED })?;
         }
-        (LeaseStep::Close { leases }, false) => {
-            if let Some(blocked) = conflicts::check_closing(batch, leases)? {
-                return Err(blocked.into());
+        (LeaseStep::Close { leases }, owns_leases) => {
+            if !owns_leases {
+                if let Some(blocked) = conflicts::check_closing(batch, leases)? {
+                    return Err(blocked.into());
+                }
+                leases.iter().try_for_each(|id| close(batch, *id))?;
             }
-            for id in leases {
-                close(batch, *id)?;
-                expiry_elsewhere::report_lease(batch, *id)?;
-            }
+            return Ok(OpResult::LeasesClosed(Box::new(closed_keys::list(batch, leases, &own)?)));
         }
-        (LeaseStep::End { leases, has_expired, ended_at }, owns_leases) if owns_leases == ended_at.is_none() => {
-            if let Some(result) = precede_end(batch, leases)? {
-                return Ok(result);
-            }
-            return Ok(end(batch, leases, *has_expired, *ended_at, &own.end)?);
-        }
-        (LeaseStep::Forget { leases }, true) => leases.iter().try_for_each(|id| forget(batch, *id))?,
         (LeaseStep::Release { leases }, false) => return Ok(release(batch, leases, &own.start, &own.end)?),
         (LeaseStep::Narrow { leases, range, released_at }, true) => {
             leases.iter().try_for_each(|id| narrow(batch, *id, range, *released_at, &own.end))?
@@ -103,7 +95,7 @@ fn release(batch: &mut Batch, ids: &[u64], start: &[u8], end: &[u8]) -> Result<O
             leases.push(id);
         }
     }
-    Ok(OpResult::LeasesEnded { leases, more: false })
+    Ok(OpResult::LeasesReleased { leases })
 }
 
 /// Removes a range from the adopters of a live lease.
@@ -184,9 +176,7 @@ pub(super) fn on_key_moved(batch: &mut Batch, id: u64, key: &[u8]) -> Result<(),
 /// Returns the adopters that the first partition has recorded, or else all keys from its end on.
 fn recorded_adopters(lease: &Lease, marks: &LeaseMarks, first_end: &Bytes) -> Adopters {
     match &lease.sharing {
-        Some(Sharing::Live(_, adopters) | Sharing::Ending(_, adopters, _) | Sharing::Removing(_, adopters, _))
-            if marks.recovery_of(lease).is_none() =>
-        {
+        Some(Sharing::Live(_, adopters) | Sharing::Ending(_, adopters, _)) if marks.recovery_of(lease).is_none() => {
             adopters.clone()
         }
         _ => Adopters(vec![(first_end.clone(), Bytes::new())]),
@@ -232,7 +222,6 @@ pub(super) fn begin_ending(batch: &mut Batch, id: u64, lease: &Lease, ending: En
     }
     unschedule_check(batch, id, lease);
     add_due(batch, ENDING_MS, Due::Lease(id));
-    expiry_targets::track(batch, id)?;
     let sharing = Some(Sharing::Ending(batch.state.clock, adopters, ending));
     batch.put(keys::lease(id), &Lease { check_ms: ENDING_MS, sharing, ..lease.clone() })?;
     Ok(true)
@@ -240,86 +229,61 @@ pub(super) fn begin_ending(batch: &mut Batch, id: u64, lease: &Lease, ending: En
 
 /// Closes a lease in an adopter. A lease that it does not have is recorded too, because its adoption may be in flight.
 fn close(batch: &mut Batch, id: u64) -> Result<(), StoreError> {
+    let mut closed_at = batch.state.clock;
     match batch.read::<Lease>(&keys::lease(id))? {
         Some(lease) if !lease.is_live() => return Ok(()),
-        Some(lease) => unschedule_check(batch, id, &lease),
+        Some(lease) => {
+            unschedule_check(batch, id, &lease);
+            // LEASE-9: this step may be a delayed repetition, of an end that the partition has lost.
+            closed_at = batch.state.partition.lease_marks.recovery_of(&lease).unwrap_or(closed_at);
+        }
         None => batch.state.extension.leases += 1,
     }
-    expiry_targets::track(batch, id)?;
-    batch.put(keys::lease(id), &Lease { sharing: Some(Sharing::Closed(batch.state.clock)), ..expiry::ADOPTED })
+    batch.put(keys::lease(id), &Lease { sharing: Some(Sharing::Closed(closed_at)), ..expiry::ADOPTED })
 }
 
-/// Checks that leases can end. Returns the keys that must first expire in transactions across partitions, if any.
-fn precede_end(batch: &mut Batch, ids: &[u64]) -> Result<Option<OpResult>, Abort> {
-    let mut closed = Vec::new();
-    for &id in ids {
-        if let Some(blocked) = conflicts::check_ending(batch, id)? {
-            return Err(blocked.into());
-        }
-        if batch.read::<Lease>(&keys::lease(id))?.is_some_and(|lease| lease.closed_at().is_some()) {
-            closed.push(id);
+/// Returns whether the first partition has closed all of these leases, and ended none.
+pub(super) fn are_ending(batch: &Batch, ids: &[u64]) -> Result<bool, StoreError> {
+    for id in ids {
+        if batch.read::<Lease>(&keys::lease(*id))?.and_then(|lease| lease.closed_at()).is_none() {
+            return Ok(false);
         }
     }
-    closed.into_iter().try_for_each(|id| expiry_elsewhere::report_lease(batch, id))?;
-    Ok(expiry_elsewhere::take_result(batch))
+    Ok(true)
 }
 
-/// Removes the keys of closed or ended leases, as far as one entry may. `ended_at` is `None` in the first partition.
-fn end(
-    batch: &mut Batch,
-    ids: &[u64],
-    has_expired: bool,
-    ended_at: Option<Revision>,
-    own_end: &Bytes,
-) -> Result<OpResult, StoreError> {
-    let (mut leases, mut more) = (Vec::new(), false);
+/// LEASE-11: ends closed leases in the first partition, at the revision of the transaction that deletes their last
+/// keys. The next expiry check removes the records, and any copies of those keys that a split has left behind.
+pub(super) fn end(batch: &mut Batch, ids: &[u64]) -> Result<(), StoreError> {
     for &id in ids {
-        let Some(mut lease) = batch.read::<Lease>(&keys::lease(id))?.filter(|lease| !lease.is_live()) else { continue };
-        if let (Some(Sharing::Ending(.., ending)), None) = (&lease.sharing, ended_at) {
-            let marks = &batch.state.partition.lease_marks;
-            let mut ranges = adopters_of((id, &lease), marks, own_end, |from, to| first_pair(batch, from, to))?;
-            // A split may still move keys that this entry leaves behind.
-            ranges.add((Bytes::new(), own_end.clone()));
-            lease.sharing = Some(Sharing::Removing(batch.state.clock, ranges, ending.clone()));
-        } else if lease.closed_at().is_some() {
-            lease.sharing = ended_at.map(Sharing::Ended);
-        }
-        lease.has_expired.get_or_insert(has_expired);
-        leases.extend(lease.ended_at().map(|at| (id, at)));
-        more |= !expiry::remove_lease(batch, id, lease)?;
+        let Some(lease) = batch.read::<Lease>(&keys::lease(id))? else { continue };
+        let Some(Sharing::Ending(.., ending)) = &lease.sharing else { continue };
+        let (has_expired, check_ms) = (Some(*ending == Ending::Expired), batch.state.extension.clock_ms);
+        unschedule_check(batch, id, &lease);
+        add_due(batch, check_ms, Due::Lease(id));
+        expiry_targets::track(batch, id)?;
+        let sharing = Some(Sharing::Committed(batch.state.clock));
+        batch.put(keys::lease(id), &Lease { unix_ms: 0, check_ms, has_expired, sharing, ..lease })?;
     }
-    Ok(match ended_at {
-        None => OpResult::LeasesEndedAt { leases, more },
-        Some(_) => OpResult::LeasesEnded { leases: leases.iter().map(|(id, _)| *id).collect(), more },
-    })
+    Ok(())
 }
 
-/// Keeps the record of an ended lease whose keys are gone from this partition: in the first one until it is told to
-/// forget it, and in another while an adoption may still arrive. Returns `false` if the record can be removed.
+/// Keeps the record of an ended lease whose keys are gone from this partition: in the first one while its revocation
+/// may ask for the revision, and in another while an adoption may still arrive. Returns `false` if it can be removed.
 pub(super) fn remember_ended(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, StoreError> {
-    planted!(AdoptersForgotten if batch.state.partition.owns_leases() => return Ok(false));
-    lease.check_ms = match (batch.state.partition.owns_leases(), lease.ended_at()) {
-        (true, _) if matches!(lease.sharing, Some(Sharing::Removing(..))) => ENDING_MS,
-        (false, Some(at)) if !is_long_ago(at, batch.state.clock) => {
-            batch.state.extension.clock_ms + ADOPTION_MS + 1_000
-        }
-        _ => return Ok(false),
-    };
+    let is_needed = !batch.state.partition.owns_leases()
+        || (matches!(lease.sharing, Some(Sharing::Committed(_))) && lease.has_expired == Some(false));
+    if !is_needed || lease.ended_at().is_none_or(|at| is_long_ago(at, batch.state.clock)) {
+        return Ok(false);
+    }
+    lease.check_ms = batch.state.extension.clock_ms + ADOPTION_MS + 1_000;
     add_due(batch, lease.check_ms, Due::Lease(id));
     batch.put(keys::lease(id), &lease)?;
     Ok(true)
 }
 
-/// Removes the record of a lease that the first partition has ended, unless it still has keys here.
-fn forget(batch: &mut Batch, id: u64) -> Result<(), StoreError> {
-    match batch.read::<Lease>(&keys::lease(id))? {
-        Some(Lease { sharing: Some(Sharing::Removing(..)), check_ms: ENDING_MS, .. }) => erase(batch, id),
-        _ => Ok(()),
-    }
-}
-
-/// Removes the next chunk of the ended leases that a split has copied from the first partition. A lease that is only
-/// closed stays, without its `x` pair. Returns `false` if there may be more.
+/// Removes the next chunk of the `x` pairs of closed leases that a split has copied from the first partition. Returns
+/// `false` if there may be more.
 pub(super) fn drop_inherited(batch: &mut Batch) -> Result<bool, StoreError> {
     if !batch.state.uses_tickets() || batch.state.partition.owns_leases() {
         return Ok(true);
@@ -327,7 +291,6 @@ pub(super) fn drop_inherited(batch: &mut Batch) -> Result<bool, StoreError> {
     let pairs = batch.range(keys::due_from(ENDING_MS), after_prefix(b"x"), INHERITED_PER_ENTRY_MAX)?;
     for (pair, _) in &pairs {
         let Some((_, Due::Lease(id))) = keys::parse_due(pair) else { continue };
-        forget(batch, id)?;
         if let Some(lease) = batch.read::<Lease>(&keys::lease(id))? {
             unschedule_check(batch, id, &lease);
             batch.put(keys::lease(id), &Lease { check_ms: NEVER, ..lease })?;

@@ -5,7 +5,7 @@
 
 use super::batch::Batch;
 use super::two_phase::conflicts;
-use super::{shared_leases, write};
+use super::{expiry_targets, shared_leases, write};
 use crate::state::error::StoreError;
 use crate::state::keys::{self, Due};
 use crate::state::records::holds::Wanted;
@@ -26,7 +26,8 @@ const SWEEP_KEYS: usize = 1_024;
 const SWEEP_BYTES: usize = 4 << 20;
 
 /// Starts a split by narrowing the range, or records why it is rejected. Does nothing if this child was already decided
-/// on, or if another split is in progress. While the partition has holds, the command must be repeated.
+/// on, or if another split is in progress. While the partition has holds, or `on_expiry` puts of an ended lease, the
+/// command must be repeated.
 pub(super) fn begin(batch: &mut Batch, split: Split, range: &KeyRange) -> Result<Outcome, StoreError> {
     let partition = &batch.state.partition;
     if partition.splitting.is_some() || partition.last_split.is_some_and(|(last, _)| split.child <= last) {
@@ -42,6 +43,12 @@ pub(super) fn begin(batch: &mut Batch, split: Split, range: &KeyRange) -> Result
         planted!(SplitIgnoresHolds => let blocked = None);
         if let Some(blocked) = blocked {
             return Ok(blocked.into());
+        }
+        // LEASE-9: only its own partition can tell whether a target has changed since a lease has ended.
+        let has_pending_puts = expiry_targets::are_any_tracked(batch)?;
+        planted!(SplitDividesExpiry => let has_pending_puts = false);
+        if has_pending_puts && !split.members.is_empty() {
+            return Ok(Outcome::Blocked { key: Bytes::new() });
         }
         conflicts::drop_claims(batch, |_| true)?;
     }
@@ -153,7 +160,7 @@ pub(super) fn end(state: &mut StateRecord, child: GroupId) {
     state.partition.splitting.take_if(|splitting| splitting.child == child);
 }
 
-/// Removes the next chunk of inherited leases that have ended, or of keys outside the range. Does nothing until the
+/// Removes the next chunk of the index of inherited closed leases, or of keys outside the range. Does nothing until the
 /// split has finished (PART-3).
 pub(super) fn sweep(batch: &mut Batch, range: &KeyRange) -> Result<(), StoreError> {
     let partition = &batch.state.partition;

@@ -30,6 +30,8 @@ pub(crate) struct HoldRecord {
     pub(crate) idempotency: Option<IdempotencyKey>,
     /// The result to store with the idempotency key, unless the decision has one.
     pub(crate) result: Option<TxnResult>,
+    /// The closed leases that end with the `success` branch.
+    pub(crate) ends_leases: Vec<u64>,
     /// The pieces that have arrived of the transaction's next hold.
     pub(crate) pieces: Bytes,
 }

@@ -45,8 +45,9 @@ pub(crate) enum Sharing {
     /// The lease has ended for the cluster, no earlier than this revision. An adopter keeps the record for a while
     /// after the keys are gone, so that a delayed adoption cannot revive the lease.
     Ended(Revision),
-    /// The first partition ended the lease at this revision, and waits until no keys remain in these ranges.
-    Removing(Revision, Adopters, Ending),
+    /// A transaction ended the lease at this revision, in all partitions. If it was revoked, the first partition keeps
+    /// the record for a while, so that the revocation can return the revision.
+    Committed(Revision),
 }
 
 /// The events that change the meaning of a partition's earlier lease records. They are stored in the state record,
@@ -68,9 +69,15 @@ impl LeaseMarks {
     pub(crate) fn recovery_of(&self, lease: &Lease) -> Option<Revision> {
         self.recoveries.iter().copied().find(|at| lease.is_live() && lease.shared_at() <= *at)
     }
+
+    /// Returns whether the partition may have lost the entries that followed a revision. The raise to format level 5 is
+    /// listed as a recovery too, but has lost nothing.
+    pub(crate) fn is_recovered_since(&self, revision: Revision) -> bool {
+        self.recoveries.last().is_some_and(|at| *at >= revision && at.0 > self.unindexed_max)
+    }
 }
 
-/// A key that the `on_expiry` puts of ending leases will write.
+/// A key that the `on_expiry` puts of ended leases will write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ExpiryTarget {
     /// The number of keys with such a put.
@@ -132,7 +139,7 @@ impl Lease {
     /// Returns the revision at which the lease has ended, if that is recorded.
     pub(crate) fn ended_at(&self) -> Option<Revision> {
         match self.sharing {
-            Some(Sharing::Ended(at) | Sharing::Removing(at, ..)) => Some(at),
+            Some(Sharing::Ended(at) | Sharing::Committed(at)) => Some(at),
             _ => None,
         }
     }

@@ -50,8 +50,11 @@ fn record(key: &[u8], value: &Bytes, state: &StateRecord, point: &BackupPoint) -
     Ok(match key[0] {
         b'l' if !state.partition.owns_leases() => None,
         b'l' => {
-            // An expired or revoked lease is restored briefly, because it still has keys.
+            // An expired or revoked lease is restored briefly, unless all of its keys were gone.
             let lease: Lease = records::read(value)?;
+            if matches!(lease.sharing, Some(records::Sharing::Committed(at)) if at <= point.revision) {
+                return Ok(None);
+            }
             let remaining_ms = match lease.has_expired.is_some() || lease.closed_at().is_some() {
                 true => 0,
                 false => expiry::remaining_ms(state, expiry::lease_end_ms(state, &lease), point.clock_ms),

@@ -103,12 +103,12 @@ pub(super) fn lease_items(
     query::page(items, &limits).map(|(items, more)| LocalQueryResponse::LeaseItems(items, more))
 }
 
-/// Returns where a lease may have keys, unless it has ended and needs nothing more from other partitions.
+/// Returns where a lease may have keys, unless it has ended.
 pub(super) fn shared_lease(view: &View, id: u64) -> Result<Option<SharedLease>, StoreError> {
     let lease = view.pin.get(&keys::lease(id))?.map(|raw| records::read::<Lease>(&raw)).transpose()?;
     let Some(lease) = lease else { return Ok(None) };
     let ending = match &lease.sharing {
-        Some(Sharing::Ending(.., ending) | Sharing::Removing(.., ending)) => Some(ending.clone()),
+        Some(Sharing::Ending(.., ending)) => Some(ending.clone()),
         _ if lease.has_expired.is_some() => return Ok(None),
         _ => None,
     };

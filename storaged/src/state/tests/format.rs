@@ -58,10 +58,10 @@ fn value_encodings_are_stable() {
     let ending = mareedb_ipc::wire::stable::shared_lease::Ending::Expired;
     for (sharing, bytes) in [
         (Sharing::Live(Revision(7), Adopters::default()), "00 07 00"),
-        (Sharing::Ending(Revision(7), adopters.clone(), ending.clone()), "01 07 01 0161 00 00"),
+        (Sharing::Ending(Revision(7), adopters, ending), "01 07 01 0161 00 00"),
         (Sharing::Closed(Revision(7)), "02 07"),
         (Sharing::Ended(Revision(7)), "03 07"),
-        (Sharing::Removing(Revision(7), adopters, ending), "04 07 01 0161 00 00"),
+        (Sharing::Committed(Revision(7)), "04 07"),
     ] {
         let shared = Lease { sharing: Some(sharing), ..lease.clone() };
         assert_encoding(&shared, &format!("ac02 04 05 06 01 00 00 01 {bytes}"));

@@ -12,7 +12,7 @@ use mareedb_ipc::wire::stable::forwarded::{Query, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::stable::partition::Split;
-use mareedb_ipc::wire::stable::shared_lease::{Ending, LeaseStep, RECOVERED_TTL_MS, SharedLease};
+use mareedb_ipc::wire::stable::shared_lease::{ClosedKeys, Ending, LeaseStep, RECOVERED_TTL_MS, SharedLease};
 use mareedb_ipc::wire::stable::ticket::{Ticket, ticket_after};
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision, decode};
 use std::ops::Bound;
@@ -80,6 +80,12 @@ impl Node {
         Some(self.write(group, Op::SharedLease(Box::new(step)))?.0)
     }
 
+    pub(super) fn close(&mut self, group: GroupId, leases: &[u64]) -> ClosedKeys {
+        let result = self.write(group, Op::SharedLease(Box::new(LeaseStep::Close { leases: leases.into() })));
+        let Some((_, OpResult::LeasesClosed(keys))) = result else { panic!("{result:?}") };
+        *keys
+    }
+
     /// Splits the keys at "m".
     pub(super) fn split(&mut self) {
         self.split_at(PARENT, "m", CHILD);
@@ -97,7 +103,7 @@ impl Node {
         self.store.read(&ReadRequest { group, epoch: 0, min_index: 0, query }).unwrap()
     }
 
-    fn group_of(&self, key: &str) -> GroupId {
+    pub(super) fn group_of(&self, key: &str) -> GroupId {
         self.store.partitions().iter().find(|it| it.range.contains(key.as_bytes())).unwrap().group
     }
 
@@ -151,7 +157,7 @@ impl Node {
         let (leases, range) = (vec![lease], self.store.partitions().into_iter().find(|it| it.group == group)?.range);
         let release = Op::SharedLease(Box::new(LeaseStep::Release { leases: leases.clone() }));
         let (released_at, result) = self.write(group, release)?;
-        let is_released = result == OpResult::LeasesEnded { leases: leases.clone(), more: false };
+        let is_released = result == OpResult::LeasesReleased { leases: leases.clone() };
         is_released.then_some(LeaseStep::Narrow { leases, range: (range.start, range.end), released_at })
     }
 
@@ -192,10 +198,6 @@ impl Node {
 
 pub(super) fn put(key: &'static str, value: &'static str) -> Op {
     Op::Put { key: key.into(), value: value.into() }
-}
-
-fn end(lease: u64, ended_at: Option<Revision>) -> LeaseStep {
-    LeaseStep::End { leases: vec![lease], has_expired: true, ended_at }
 }
 
 #[test]
@@ -264,13 +266,10 @@ fn lease_8_no_key_is_deleted_until_every_adopter_has_closed_the_lease() {
     node.step(CHILD, LeaseStep::Close { leases: vec![lease] }).unwrap();
     assert!(!node.attach("y", lease, None) && node.step(CHILD, adopt).is_none() && node.get("x").is_some());
     node.assert_consistent();
-    let ended_at = node.step(PARENT, end(lease, None));
-    node.step(CHILD, end(lease, ended_at)).unwrap();
-    assert_eq!((node.get("lock"), node.get("x")), (None, None));
-    node.step(PARENT, LeaseStep::Forget { leases: vec![lease] }).unwrap();
+    node.end_lease(lease, &["lock", "x"]);
     assert_eq!(node.shared(LocalQueryKind::EndingLeases { from: 0 }), []);
-    let repeated = node.write(PARENT, Op::SharedLease(Box::new(end(lease, None)))).unwrap().1;
-    assert_eq!(repeated, OpResult::LeasesEndedAt { leases: Vec::new(), more: false });
+    node.expire_after(PARENT, 0);
+    assert_eq!([b"l", b"x"].map(|space| node.pairs(PARENT, space)), [0; 2]);
     node.assert_consistent();
 }
 
@@ -282,8 +281,8 @@ fn lease_8_a_delayed_adoption_does_not_revive_a_lease() {
     let delayed = node.share(lease);
     assert_eq!(node.write(PARENT, Op::Revoke { lease }).unwrap().1, OpResult::Done);
     node.step(CHILD, LeaseStep::Close { leases: vec![lease] }).unwrap();
-    let ended_at = node.step(PARENT, end(lease, None));
-    node.step(CHILD, end(lease, ended_at)).unwrap();
+    node.end_lease(lease, &[]);
+    node.write(CHILD, Op::ExpireLeases { leases: vec![lease] });
     for _ in 0..4 {
         assert!(node.step(CHILD, delayed.clone()).is_none() && !node.attach("x", lease, None), "LEASE-8");
         node.expire_after(CHILD, 6_000);
@@ -314,48 +313,77 @@ fn lease_8_the_first_partition_knows_where_a_split_has_moved_the_keys_of_its_lea
 }
 
 #[test]
-fn lease_9_on_expiry_does_not_overwrite_what_was_written_after_the_end() {
+fn lease_9_a_target_that_was_deleted_after_the_end_is_not_recreated() {
     let mut node = Node::at_level(LEVEL);
-    node.split();
     let lease = node.grant();
-    let adopt = node.share(lease);
-    node.step(CHILD, adopt).unwrap();
-    assert!(node.attach("x", lease, Some("primary")) && node.attach("y", lease, Some("status")));
-    node.expire_after(PARENT, 2_000);
-    node.step(CHILD, LeaseStep::Close { leases: vec![lease] }).unwrap();
-    node.write(CHILD, put("status", "written before the end"));
-    let ended_at = node.step(PARENT, end(lease, None));
-    node.write(CHILD, put("primary", "successor"));
-    node.step(CHILD, end(lease, ended_at)).unwrap();
-    let values = ["primary", "status", "x"].map(|key| node.get(key));
-    assert_eq!(values, [Some("successor".into()), Some("expired".into()), None], "LEASE-9");
+    // The first entry deletes "a", so it cannot write it too.
+    assert!(node.attach("a", lease, None) && node.attach("b", lease, Some("a")));
+    let targets = ["present", "never", "range/1", "too early", "untouched"];
+    for (key, target) in ["x1", "x2", "x3", "x4", "x5", "x6"].into_iter().zip(targets.into_iter().cycle()) {
+        assert!(node.attach(key, lease, Some(target)));
+    }
+    node.write(PARENT, put("present", "v"));
+    node.write(PARENT, Op::Delete { key: "too early".into() });
+    node.write(PARENT, Op::Revoke { lease });
+    for key in ["present", "never", "x6"] {
+        node.write(PARENT, Op::Delete { key: key.into() });
+    }
+    node.write(PARENT, Op::DeleteRange { start: "r".into(), end: "s".into(), in_parts: false });
+    node.store.verify_pairs(PARENT).unwrap();
+    node.write(PARENT, Op::ExpireDue);
+    assert_eq!(targets.map(|key| node.get(key).is_some()), [false, false, false, true, true], "LEASE-9");
+    assert_eq!(node.pairs(PARENT, b"w"), 0);
 }
 
 #[test]
-fn lease_9_a_target_that_was_deleted_after_the_end_is_not_recreated() {
+fn lease_9_a_split_waits_for_the_puts_of_an_ended_lease() {
     let mut node = Node::at_level(LEVEL);
+    let lease = node.grant();
+    assert!(node.attach("a", lease, None) && node.attach("b", lease, Some("a")) && node.attach("c", lease, Some("z")));
+    assert_eq!(node.write(PARENT, Op::Revoke { lease }).unwrap().1, OpResult::Expire { more: true });
+    let (split, ticket) = (Split { at: "m".into(), child: CHILD, members: "m".into() }, node.ticket());
+    let outcome = node.apply(PARENT, ticket, &Command::BeginSplit(Box::new(split)));
+    assert!(matches!(outcome, Outcome::Blocked { .. }), "LEASE-9");
+    node.write(PARENT, Op::ExpireDue);
     node.split();
-    let lease = node.grant_shared(1_000);
-    let targets = ["present", "never", "range/1", "short", "too early", "untouched"];
-    for (key, target) in ["x1", "x2", "x3", "x4", "x5", "x6", "x7"].into_iter().zip(targets.into_iter().cycle()) {
-        assert!(node.attach(key, lease, Some(target)));
+    assert_eq!((node.group_of("z"), node.get("z")), (CHILD, Some("expired".into())));
+}
+
+#[test]
+fn lease_9_a_recovery_does_not_repeat_a_put_into_another_partition() {
+    for (has_kept_close, has_late_close) in [(false, false), (true, false), (false, true)] {
+        let mut node = Node::at_level(LEVEL);
+        node.split();
+        let lease = node.grant_shared(1_000);
+        assert!(node.attach("x", lease, Some("a")) && node.attach("y", lease, Some("z")));
+        node.write(PARENT, Op::Revoke { lease });
+        if has_kept_close {
+            node.close(CHILD, &[lease]);
+        }
+        // Only the lost replicas have applied their part of the end.
+        node.end_lease(lease, &[]);
+        node.apply(CHILD, None, &RECOVERY);
+        if has_late_close {
+            node.close(CHILD, &[lease]);
+        }
+        node.write(CHILD, Op::ExpireLeases { leases: vec![lease] });
+        assert_eq!(node.write(CHILD, Op::ExpireDue).unwrap().1, OpResult::Expire { more: false }, "LEASE-9");
+        assert_eq!(["x", "y", "z"].map(|key| node.get(key).is_some()), [false, false, true]);
+        node.assert_consistent();
     }
-    node.write(CHILD, put("present", "v"));
-    node.expire_after(PARENT, 2_000);
-    node.step(CHILD, LeaseStep::Close { leases: vec![lease] }).unwrap();
-    node.write(CHILD, Op::Delete { key: "too early".into() });
-    let ended_at = node.step(PARENT, end(lease, None));
-    for key in ["present", "never", "x7"] {
-        node.write(CHILD, Op::Delete { key: key.into() });
-    }
-    node.write(CHILD, Op::DeleteRange { start: "r".into(), end: "s".into(), in_parts: false });
-    let lifetime = KeyLifetime::Ttl(1_000);
-    node.write(CHILD, Op::PutExpiring { key: "short".into(), value: "v".into(), lifetime, on_expiry: None });
-    node.expire_after(CHILD, 2_000);
-    node.assert_consistent();
-    node.step(CHILD, end(lease, ended_at)).unwrap();
-    assert_eq!(targets.map(|key| node.get(key).is_some()), [false, false, false, false, true, true], "LEASE-9");
-    assert_eq!(node.pairs(CHILD, b"w"), 0);
+}
+
+#[test]
+fn a_lease_that_has_ended_below_format_level_5_keeps_its_put_into_another_partition() {
+    let mut node = Node::at_level(4);
+    node.split();
+    node.write(CHILD, Op::AdoptLease { lease: 1 }).unwrap();
+    assert!(node.attach("n", 1, Some("z")));
+    node.apply(CHILD, None, &Command::Raise { level: LEVEL });
+    node.split_at(CHILD, "t", THIRD);
+    node.write(CHILD, Op::ExpireLeases { leases: vec![1] });
+    let (_, result) = node.write(CHILD, Op::ExpireDue).unwrap();
+    assert!(matches!(result, OpResult::ExpiresElsewhere { .. }), "{result:?}");
 }
 
 #[test]
@@ -375,15 +403,24 @@ fn lease_9_holds_for_an_unshared_lease_that_needs_several_entries() {
 }
 
 #[test]
-fn closing_a_lease_reads_only_its_keys_with_on_expiry() {
+fn closing_lists_the_keys_with_targets_first_and_says_where_it_has_stopped() {
     let mut node = Node::at_level(LEVEL);
+    let leases = [(); 2].map(|()| node.grant());
+    for (key, lease, target) in [("a", 0, Some("b")), ("n", 0, None), ("o", 1, None), ("p", 1, None)] {
+        assert!(node.attach(key, leases[lease], target));
+    }
+    assert!(node.attach("q", leases[1], Some("c")));
+    // Both halves still have the keys of the other.
     node.split();
-    let lease = node.grant_shared(1_000);
-    assert!(node.attach("x", lease, Some("target")) && node.attach("y", lease, None));
-    // An entry that reads this version fails.
-    node.store.replica(CHILD).unwrap().tree().write([(b"dy".to_vec(), Some("?".into()))]).publish();
-    node.step(CHILD, LeaseStep::Close { leases: vec![lease] }).unwrap();
-    assert_eq!(node.pairs(CHILD, b"w"), 1);
+    node.expire_after(PARENT, 2_000);
+    let mut close = |group, leases: &[u64]| {
+        let ClosedKeys { items, unlisted_from, ended } = node.close(group, leases);
+        assert!(ended.is_empty() && items.iter().all(|item| item.value.is_empty()));
+        (Vec::from_iter(items.iter().map(|item| item.key.escape_ascii().to_string())).concat(), unlisted_from)
+    };
+    assert_eq!(close(PARENT, &leases), ("a".to_owned(), None));
+    assert_eq!(close(CHILD, &leases), ("nqo".to_owned(), Some(leases[1])), "LEASE-9, LEASE-11");
+    assert_eq!(close(CHILD, &leases[1..]), ("qop".to_owned(), None));
 }
 
 #[test]
@@ -399,9 +436,9 @@ fn lease_9_holds_for_keys_that_were_attached_below_format_level_5() {
     assert_eq!(node.pairs(CHILD, b"j"), 0, "level 4 has no such keyspace");
     node.apply(CHILD, None, &Command::Raise { level: LEVEL });
     node.split_at(CHILD, "mm", THIRD);
-    let closed_at = node.step(THIRD, LeaseStep::Close { leases: leases.clone() });
+    node.write(THIRD, Op::ExpireLeases { leases });
     node.write(THIRD, Op::DeleteRange { start: "n".into(), end: "p".into(), in_parts: false });
-    node.step(THIRD, LeaseStep::End { leases, has_expired: true, ended_at: closed_at }).unwrap();
+    node.write(THIRD, Op::ExpireDue);
     assert_eq!(["n", "o", "x", "y"].map(|key| node.get(key).is_some()), [false; 4], "LEASE-9");
     node.store.verify_pairs(THIRD).unwrap();
 }
@@ -514,7 +551,7 @@ fn lease_8_an_adoption_that_is_delayed_across_a_recovery_does_not_revive_a_lease
         let delayed = node.share(lease);
         // Only the lost replicas have closed the lease.
         node.write(PARENT, Op::Revoke { lease });
-        node.step(PARENT, end(lease, None)).unwrap();
+        node.end_lease(lease, &[]);
         node.apply(CHILD, None, &RECOVERY);
         for _ in 0..2 {
             assert!(node.step(CHILD, delayed.clone()).is_none() && !node.attach("x", lease, None), "LEASE-8");
@@ -567,35 +604,34 @@ fn lease_10_a_recovered_first_partition_assumes_that_all_others_are_adopters() {
 }
 
 #[test]
-fn lease_11_the_first_partition_knows_an_ended_lease_until_its_keys_are_gone() {
+fn lease_11_a_lease_ends_at_the_revision_of_its_transaction() {
     let mut node = Node::at_level(LEVEL);
+    let lease = node.grant();
+    assert!(node.attach("x", lease, Some("y")));
+    // The first partition keeps a copy of the key, because it does not sweep.
     node.split();
-    let lease = node.grant_shared(1_000);
-    let forget = LeaseStep::Forget { leases: vec![lease] };
     node.write(PARENT, Op::Revoke { lease });
-    node.step(PARENT, forget.clone());
-    let ended_at = node.step(PARENT, end(lease, None)).unwrap();
-    node.expire_after(PARENT, 15_000);
-    let repeated = node.write(PARENT, Op::SharedLease(Box::new(end(lease, None)))).unwrap().1;
-    assert_eq!(repeated, OpResult::LeasesEndedAt { leases: vec![(lease, ended_at)], more: false }, "LEASE-11");
-    let ending = node.shared(LocalQueryKind::EndingLeases { from: 0 }).remove(0);
-    assert_eq!((ending.has_ended(), ending.adopters), (true, vec![Default::default()]));
+    assert_eq!([PARENT, CHILD].map(|group| node.close(group, &[lease]).items.len()), [0, 1]);
+    assert_ne!(node.query(PARENT, LocalQueryKind::Lease { id: lease }), LocalQueryResponse::Lease(None));
+    let ended_at = node.end_lease(lease, &["x"]);
     assert_eq!(node.query(PARENT, LocalQueryKind::Lease { id: lease }), LocalQueryResponse::Lease(None));
-    node.step(PARENT, forget);
-    assert_eq!([b"l", b"x"].map(|space| node.pairs(PARENT, space)), [0; 2]);
+    node.assert_consistent();
+    node.expire_after(PARENT, 5_000);
+    assert_eq!(node.close(PARENT, &[lease]).ended, [(lease, ended_at)], "LEASE-11");
+    node.expire_after(PARENT, 15_000);
+    assert_eq!([b"j", b"k", b"l", b"w", b"x"].map(|space| node.pairs(PARENT, space)), [0; 5]);
+    assert!(node.close(PARENT, &[lease]).ended[0].1 > ended_at);
 }
 
 #[test]
-fn a_sweep_drops_the_ended_leases_of_the_first_partition_in_pages() {
+fn a_sweep_unschedules_the_closed_leases_of_the_first_partition_in_pages() {
     let mut node = Node::at_level(LEVEL);
     node.split();
     let leases = [(); 5].map(|()| node.grant_shared(1_000));
     node.expire_after(PARENT, 2_000);
-    // The first two leases are only closed.
-    node.step(PARENT, LeaseStep::End { leases: leases[2..].into(), has_expired: true, ended_at: None }).unwrap();
     node.split_at(PARENT, "f", THIRD);
     node.apply(THIRD, None, &Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules: Rules::default() });
-    for expected in [[5, 5], [5, 3], [3, 1], [2, 0]] {
+    for expected in [[5, 5], [5, 3], [5, 1], [5, 0]] {
         assert_eq!([b"l", b"x"].map(|space| node.pairs(THIRD, space)), expected);
         let is_sweeping = node.store.partitions().iter().any(|it| it.group == THIRD && it.is_sweeping);
         assert!(is_sweeping || expected[1] == 0);

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 /// The name of the only lock.
 pub(super) const LOCK: &str = "lock";
 /// The label of a revision that no response has returned.
-pub(super) const UNKNOWN: u64 = u64::MAX;
+const UNKNOWN: u64 = u64::MAX;
 
 /// The labels of one cluster's revisions.
 #[derive(Default)]
@@ -53,7 +53,7 @@ impl Labels {
     pub(super) fn label_items<'a>(&self, items: impl IntoIterator<Item = &'a mut v1::Item>) {
         for item in items {
             self.label_key(&mut item.key);
-            item.expires_unix_ms = u64::from(item.lease == 0 && item.expires_unix_ms != 0);
+            item.expires_unix_ms = u64::from(item.expires_unix_ms != 0);
             for revision in [&mut item.create_revision, &mut item.mod_revision, &mut item.lease] {
                 *revision = self.label(*revision);
             }

@@ -14,7 +14,7 @@ use crate::support::{TestCluster, healthy, test_cluster};
 use bytes::Bytes;
 use futures::future::join;
 use generator::{Generator, LONG_TTL_MS};
-use labels::{Labels, UNKNOWN};
+use labels::Labels;
 use mareedb_api::v1::{self, op::Op, op_result};
 use mareedb_client::{Client, Connection, ErrorCode, Repeat, prefix};
 use mareedb_history::Random;
@@ -60,7 +60,12 @@ impl Run<'_> {
     }
 
     async fn send(&mut self, calls: [Call; 2]) -> Outcome {
-        let (expected, actual) = join(self.whole.send(&calls[0]), self.split.send(&calls[1])).await;
+        let (mut expected, mut actual) = join(self.whole.send(&calls[0]), self.split.send(&calls[1])).await;
+        let key = calls[0].idempotency_key();
+        if self.keyed.iter().any(|earlier| earlier[0].idempotency_key() == key) {
+            // Beyond the first partition, a retry gets the present expiry time of a lease, which may have ended.
+            [&mut expected, &mut actual].into_iter().for_each(side::clear_expiry_times);
+        }
         assert!(
             expected == actual,
             "the responses differ\nrequest: {:?}\nwhole:   {expected:?}\nsplit:   {actual:?}\nbefore:  {:?}",
@@ -132,25 +137,29 @@ impl Run<'_> {
 
     /// Revokes the oldest live lease, and grants another one.
     ///
-    /// Each partition deletes a lease's keys at a revision of its own. The test therefore first deletes keys whose
-    /// `on_expiry` would make the result depend on that order, and afterwards those that were written in that order.
+    /// A single partition needs a second revision if a put writes a key that the lease's end has already changed. The
+    /// test first deletes the keys with such a put.
     async fn replace_lease(&mut self) {
         self.leases.drain(..self.leases.len() - LIVE_LEASES);
         let lease = self.leases[0];
         let attached: Vec<v1::Item> = self.items.iter().filter(|item| item.lease == lease).cloned().collect();
-        let mut changed: BTreeSet<Bytes> = attached.iter().map(|item| item.key.clone()).collect();
-        let mut collides = |item: &v1::Item| {
-            item.on_expiry.as_ref().is_some_and(|put| put.key != item.key && !changed.insert(put.key.clone()))
+        let collides = |item: &&v1::Item| {
+            let target = item.on_expiry.as_ref().map(|put| &put.key);
+            attached.iter().any(|other| other.key < item.key && Some(&other.key) == target)
         };
-        let colliding: Vec<v1::Item> = attached.into_iter().filter(|item| collides(item)).collect();
+        let colliding: Vec<v1::Item> = attached.iter().filter(collides).cloned().collect();
         self.delete(&colliding).await;
 
-        let request = |labels: &Labels| v1::LeaseRequest { lease: labels.revision(lease), ..Default::default() };
-        self.send(self.calls(|labels| Call::Revoke(request(labels)))).await.unwrap();
+        let request = |labels: &Labels| v1::LeaseRequest {
+            lease: labels.revision(lease),
+            idempotency_key: format!("revoke-{lease}"),
+            ..Default::default()
+        };
+        let revoked = self.send(self.calls(|labels| Call::Revoke(request(labels)))).await;
+        let Ok(Response::Revoked(label)) = revoked else { panic!("the lease should be revoked") };
+        assert_eq!(self.send(self.calls(|labels| Call::Revoke(request(labels)))).await, revoked);
         self.send(self.calls(|_| Call::List(v1::RangeRequest::default()))).await.unwrap();
-        let written: Vec<v1::Item> = self.items.iter().filter(|item| item.mod_revision == UNKNOWN).cloned().collect();
-        self.count("on_expiry of a lease", !written.is_empty());
-        self.delete(&written).await;
+        self.count("on_expiry of a lease", self.items.iter().any(|item| item.mod_revision == label));
         self.grant().await;
     }
 

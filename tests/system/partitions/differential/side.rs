@@ -46,7 +46,7 @@ pub(super) enum Response {
     Count(u64),
     Txn(v1::TxnResponse),
     Lease(v1::Lease),
-    Revoked,
+    Revoked(u64),
     Locked(v1::LockResponse),
 }
 
@@ -130,7 +130,9 @@ impl<'a> Side<'a> {
                 lease.keys.iter_mut().for_each(|key| labels.label_key(key));
                 Response::Lease(v1::Lease { lease: labels.label(lease.lease), expires_unix_ms: 0, ..lease })
             }
-            Call::Revoke(request) => send!(client, leases.revoke(request)).map(|_| Response::Revoked)?,
+            Call::Revoke(request) => {
+                Response::Revoked(labels.add(send!(client, leases.revoke(request))?.revision, label))
+            }
             Call::Lock(request) => {
                 let held = send!(client, locks.lock(request));
                 // No response has the revision at which the contender's key was written.
@@ -180,7 +182,7 @@ impl<'a> Side<'a> {
             self.labels.label_key(&mut change.key);
             self.labels.label_items(change.item.iter_mut().chain(&mut change.previous));
         }
-        // Each partition deletes a lease's keys at a revision of its own, in any order.
+        // The keys in the lock's queue have other names now.
         changes.sort_by_key(|change| (change.revision, change.key.clone()));
         changes
     }
@@ -195,13 +197,22 @@ fn label_txn(labels: &mut Labels, label: u64, mut response: v1::TxnResponse) -> 
         _ => false,
     });
     response.revision = if has_written { labels.add(response.revision, label) } else { 0 };
-    for result in &mut response.results {
-        match &mut result.result {
-            Some(op_result::Result::Get(get)) => labels.label_items(&mut get.item),
-            Some(op_result::Result::Range(range)) => labels.label_items(&mut range.items),
-            Some(op_result::Result::Take(take)) => labels.label_items(&mut take.item),
-            _ => {}
-        }
-    }
+    labels.label_items(items_of(&mut response));
     response
+}
+
+fn items_of(response: &mut v1::TxnResponse) -> impl Iterator<Item = &mut v1::Item> {
+    response.results.iter_mut().flat_map(|result| match &mut result.result {
+        Some(op_result::Result::Get(get)) => get.item.as_mut_slice(),
+        Some(op_result::Result::Range(range)) => range.items.as_mut_slice(),
+        Some(op_result::Result::Take(take)) => take.item.as_mut_slice(),
+        _ => &mut [],
+    })
+}
+
+/// Removes the expiry times of the leased keys that a transaction has read.
+pub(super) fn clear_expiry_times(outcome: &mut Outcome) {
+    if let Ok(Response::Txn(response)) = outcome {
+        items_of(response).filter(|item| item.lease != 0).for_each(|item| item.expires_unix_ms = 0);
+    }
 }

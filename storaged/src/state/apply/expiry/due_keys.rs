@@ -85,11 +85,12 @@ pub(super) fn expire_key(
     }
     let version = write::current(batch, key)?;
     let written_at = version.as_ref().map(|version| version.modified).unwrap_or_default();
-    if version
-        .as_ref()
-        .and_then(|it| it.expiry.as_deref())
-        .is_some_and(|it| expiry_elsewhere::applies_to(&batch.state, it))
-    {
+    let expiry = version.as_ref().and_then(|version| version.expiry.as_deref());
+    let is_target_elsewhere = expiry.is_some_and(|expiry| expiry_elsewhere::applies_to(&batch.state, expiry));
+    // LEASE-9: if a recovery has brought back the key of an ended lease, the target's partition has not lost the put.
+    let is_repeated = ended_at.is_some_and(|at| batch.state.partition.lease_marks.is_recovered_since(at));
+    planted!(OnExpiryRepeated => let is_repeated = false);
+    if is_target_elsewhere && !is_repeated {
         return Ok(Progress::Elsewhere);
     }
     let parts = version.and_then(|version| version.value.zip(version.expiry));
@@ -105,7 +106,8 @@ pub(super) fn expire_key(
     }
     // Behave as if this key had expired first and its put had been overwritten. Otherwise thousands of keys with the
     // same target would need one entry each.
-    let mut expiry_put = expiry.on_expiry.filter(|put| !batch.written.put_on_expiry.contains(&put.key));
+    let mut expiry_put =
+        expiry.on_expiry.filter(|put| !is_target_elsewhere && !batch.written.put_on_expiry.contains(&put.key));
     planted!(OnExpiryOverwrites => let ended_at = None);
     // LEASE-9: the same holds if the target was changed after the lease had ended, perhaps by the holder's successor.
     if let Some((put, ended_at)) = expiry_put.as_ref().zip(ended_at)

@@ -140,11 +140,11 @@ pub(in crate::state::apply) fn expire_adopted(batch: &mut Batch, leases: &[u64])
                 (Some(Sharing::Live(at, _)), 0) => Some(*at),
                 _ => None,
             };
-            let live_at = batch.state.partition.lease_marks.recovery_of(&lease).or(shared_at);
+            let live_at = batch.state.partition.lease_marks.recovery_of(&lease).or(shared_at).or(lease.closed_at());
             if live_at.is_some() {
                 expiry_targets::track(batch, *id)?;
             }
-            lease.sharing = live_at.or(lease.closed_at()).map(Sharing::Ended);
+            lease.sharing = live_at.map(Sharing::Ended);
             (lease.has_expired, lease.check_ms) = (Some(true), batch.state.extension.clock_ms);
             add_due(batch, lease.check_ms, Due::Lease(*id));
             batch.put(keys::lease(*id), &lease)?;
@@ -258,7 +258,7 @@ fn is_awaited(batch: &Batch, lease: &Lease) -> bool {
 }
 
 /// Removes an expired or revoked lease and its keys. Returns `false` if keys remain for the next entry.
-pub(in crate::state::apply) fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, StoreError> {
+fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, StoreError> {
     let cause = if lease.has_expired == Some(true) { Cause::Expiry } else { Cause::Request };
     let ended_at = lease.ended_at();
     unschedule_check(batch, id, &lease);

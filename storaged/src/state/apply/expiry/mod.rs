@@ -14,7 +14,7 @@ pub(super) use due_keys::{add_due, attach, detach, remove_due};
 pub(in crate::state) use leases::fill_lease_deadlines;
 pub(super) use leases::{
     ADOPTED, add_lease, adopt, erase_lease, expire_adopted, extend, for_new_version, grant, history_fits, live_lease,
-    on_new_leader, remove_lease, renew, revoke, unschedule_check,
+    on_new_leader, renew, revoke, unschedule_check,
 };
 
 use super::batch::Batch;

@@ -148,7 +148,7 @@ pub(in crate::state::apply) fn check_closing(batch: &mut Batch, leases: &[u64]) 
 /// of its keys commits before it ends.
 pub(in crate::state::apply) fn check_ending(batch: &mut Batch, lease: u64) -> Result<Option<Blocked>, StoreError> {
     planted!(LeaseIgnoresHolds => return Ok(None));
-    // Even without holds, the claims of an earlier attempt must go. They would bar the transactions that expire keys.
+    // Even without holds, the claims of an earlier attempt must go. They would bar other transactions.
     if batch.state.holds.is_idle() {
         return Ok(None);
     }

@@ -2,7 +2,7 @@
 
 use crate::state::apply::batch::Batch;
 use crate::state::apply::write::{self, Cause};
-use crate::state::apply::{ApplyContext, dedup, expiry_targets};
+use crate::state::apply::{ApplyContext, dedup, expiry_targets, shared_leases};
 use crate::state::error::StoreError;
 use crate::state::records::holds::{Effects, HoldRecord};
 use mareedb_ipc::wire::stable::command::{Outcome, Rules};
@@ -33,6 +33,9 @@ pub(in crate::state::apply) fn run(
     }
     batch.user.clone_from(&hold.user);
     apply_effects(batch, &hold, effects)?;
+    if decision.succeeded {
+        shared_leases::end(batch, &hold.ends_leases)?;
+    }
     batch.commit_writes();
     batch.user.clear();
     if let Some(mut result) = decision.result.or_else(|| hold.result.clone()) {

@@ -3,7 +3,7 @@
 use super::conflicts;
 use crate::state::apply::batch::Batch;
 use crate::state::apply::txn::{self, Abort, validation};
-use crate::state::apply::{ApplyContext, dedup, write};
+use crate::state::apply::{ApplyContext, dedup, shared_leases, write};
 use crate::state::error::StoreError;
 use crate::state::keys;
 use crate::state::records::VersionRef;
@@ -128,7 +128,7 @@ fn acquire(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Result<Out
     if let Some(blocked) = conflicts::check_part(batch, hold, &footprint)? {
         return Ok(blocked.into());
     }
-    let succeeded = txn::comparisons_hold(batch, &hold.part)?;
+    let succeeded = txn::comparisons_hold(batch, &hold.part)? && shared_leases::are_ending(batch, &hold.ends_leases)?;
     let (success, success_effects) = match succeeded {
         true => rehearse(batch, hold, &hold.part.success, context)?,
         false => (Branch::Impossible, Effects::default()),
@@ -152,6 +152,7 @@ fn acquire(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Result<Out
         is_expiry: hold.is_expiry,
         idempotency: hold.idempotency.clone(),
         result: hold.result.clone(),
+        ends_leases: hold.ends_leases.clone(),
         pieces: Bytes::new(),
     };
     super::store(batch, hold.id, record)?;

@@ -294,10 +294,7 @@ fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> R
         Op::AdoptLease { .. } if batch.state.uses_tickets() => {
             return Err(Abort::Rejected(Outcome::WrongEpoch { epoch: context.range.epoch }));
         }
-        Op::SharedLease(step) => {
-            let result = shared_leases::run(batch, step)?;
-            expiry_elsewhere::take_result(batch).unwrap_or(result)
-        }
+        Op::SharedLease(step) => shared_leases::run(batch, step)?,
         Op::AdoptLease { lease } => expiry::adopt(batch, *lease)?,
         Op::ExpireLeases { leases } => expiry::expire_adopted(batch, leases)?,
         Op::Etcd(_) => return Err(Abort::Rejected(Outcome::Unsupported)),
@@ -324,8 +321,8 @@ fn result_bytes(result: &OpResult) -> usize {
         | OpResult::Renew { .. }
         | OpResult::Expire { .. }
         | OpResult::Restore { .. }
-        | OpResult::LeasesEnded { .. }
-        | OpResult::LeasesEndedAt { .. }
+        | OpResult::LeasesReleased { .. }
+        | OpResult::LeasesClosed(_)
         | OpResult::ExpiresElsewhere { .. }
         | OpResult::Etcd(_) => 0,
     }

@@ -88,10 +88,7 @@ fn invalid_op(op: &Op) -> Option<String> {
         Op::SharedLease(step) => match &**step {
             LeaseStep::Share { range, .. } => invalid_range(range),
             LeaseStep::Narrow { leases, range, .. } => invalid_count(leases).or_else(|| invalid_range(range)),
-            LeaseStep::Close { leases }
-            | LeaseStep::End { leases, .. }
-            | LeaseStep::Forget { leases }
-            | LeaseStep::Release { leases } => invalid_count(leases),
+            LeaseStep::Close { leases } | LeaseStep::Release { leases } => invalid_count(leases),
             LeaseStep::Adopt { .. } => None,
         },
         _ => None,

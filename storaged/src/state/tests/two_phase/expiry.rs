@@ -15,10 +15,6 @@ impl Node {
         self.write(group, Op::ExpireDue).unwrap().1
     }
 
-    fn lease_step(&mut self, group: GroupId, step: LeaseStep) -> OpResult {
-        self.write(group, Op::SharedLease(Box::new(step))).unwrap().1
-    }
-
     /// Deletes a key as the gateway's transaction would.
     fn expire_by_transaction(&mut self, group: GroupId, key: &'static str) {
         self.hold(group, Hold { is_expiry: true, ..part(9, Op::Delete { key: key.into() }) });
@@ -29,10 +25,6 @@ impl Node {
 fn reported(result: OpResult) -> Vec<Bytes> {
     let OpResult::ExpiresElsewhere { items } = result else { return Vec::new() };
     items.into_iter().map(|item| item.key).collect()
-}
-
-fn end(lease: u64, ended_at: Option<Revision>) -> LeaseStep {
-    LeaseStep::End { leases: vec![lease], has_expired: true, ended_at }
 }
 
 #[test]
@@ -73,22 +65,16 @@ fn txn_2_a_lease_ends_only_after_the_parts_that_use_it_or_its_keys() {
 }
 
 #[test]
-fn an_adopter_closes_and_ends_a_lease_only_after_its_holds() {
+fn an_adopter_closes_a_lease_only_after_its_holds() {
     let mut node = split_node();
     let lease = node.grant_shared(1_000);
-    let step = |step| Op::SharedLease(Box::new(step));
-    let close = step(LeaseStep::Close { leases: vec![lease] });
+    let close = Op::SharedLease(Box::new(LeaseStep::Close { leases: vec![lease] }));
     node.hold(CHILD, part(1, expiring("x", KeyLifetime::Lease(lease), None)));
-    for op in [close.clone(), Op::ExpireLeases { leases: vec![lease] }] {
+    for op in [close, Op::ExpireLeases { leases: vec![lease] }] {
         assert!(is_blocked(&node.try_write(CHILD, op)));
     }
-    let revision = node.commit(CHILD, 1);
-    node.write(CHILD, close);
-    node.hold(CHILD, part(2, get("x")));
-    assert!(is_blocked(&node.try_write(CHILD, step(end(lease, Some(revision))))));
-    node.commit(CHILD, 2);
-    node.lease_step(CHILD, end(lease, Some(revision)));
-    assert_eq!(node.get("x"), None);
+    node.commit(CHILD, 1);
+    assert_eq!(node.close(CHILD, &[lease]).items[0].value, "");
 }
 
 #[test]
@@ -108,10 +94,10 @@ fn lease_9_a_part_that_deletes_an_absent_target_prevents_its_put() {
     let mut node = split_node();
     let lease = node.grant_shared(1_000);
     assert!(node.attach("x", lease, Some("target")));
-    let ended_at = node.step(CHILD, LeaseStep::Close { leases: vec![lease] });
+    node.write(CHILD, Op::ExpireLeases { leases: vec![lease] });
     node.hold(CHILD, part(1, Op::Delete { key: "target".into() }));
     node.commit(CHILD, 1);
-    node.lease_step(CHILD, end(lease, ended_at));
+    node.expire_in(CHILD, 0);
     assert_eq!((node.get("x"), node.get("target")), (None, None));
 }
 
@@ -184,21 +170,28 @@ fn a_revocation_in_several_entries_waits_for_a_held_key() {
 }
 
 #[test]
-fn a_lease_ends_only_after_its_keys_with_targets_elsewhere() {
+fn a_lease_with_a_target_elsewhere_is_left_to_one_transaction() {
     let mut node = split_node();
     let lease = node.grant();
-    assert!(node.attach("a", lease, Some("z")) && node.attach("lock", lease, None));
+    node.write(PARENT, expiring("a", KeyLifetime::Lease(lease), Some("z")));
+    let ending = |number| Hold { ends_leases: vec![lease], ..part(number, Txn::default()) };
+    assert!(!node.hold(PARENT, ending(1)).succeeded, "LEASE-8: the lease is not closed");
+    node.release_hold(PARENT, 1);
     assert_eq!(node.write(PARENT, Op::Revoke { lease }).unwrap().1, OpResult::Done);
-    assert_eq!(reported(node.lease_step(PARENT, end(lease, None))), ["a"]);
-    assert!(node.get("lock").is_some());
-    node.expire_by_transaction(PARENT, "a");
-    assert!(matches!(node.lease_step(PARENT, end(lease, None)), OpResult::LeasesEndedAt { more: false, .. }));
-    assert_eq!((node.get("lock"), node.pairs(PARENT, b"w")), (None, 0));
+    // A comparison in another partition has failed.
+    assert!(node.hold(PARENT, ending(2)).succeeded);
+    let decision = Decision { succeeded: false, ..node.decide(2) };
+    node.finish(PARENT, &decision);
+    assert_eq!(node.close(PARENT, &[lease]).items[0].value, "v", "LEASE-11");
+    node.end_lease(lease, &["a"]);
+    assert!(!node.hold(PARENT, ending(3)).succeeded, "LEASE-11");
+}
 
+#[test]
+fn an_adopter_reports_the_keys_of_a_lease_whose_grant_the_first_partition_has_lost() {
+    let mut node = split_node();
     let lease = node.grant_shared(1_000);
     assert!(node.attach("x", lease, Some("b")));
-    assert_eq!(reported(node.lease_step(CHILD, LeaseStep::Close { leases: vec![lease] })), ["x"]);
-    // The gateway has died, and the adopter finds that the lease has ended.
     node.write(CHILD, Op::ExpireLeases { leases: vec![lease] });
     for ms in [0, 500] {
         assert_eq!(reported(node.expire_in(CHILD, ms)), ["x"]);
@@ -207,18 +200,4 @@ fn a_lease_ends_only_after_its_keys_with_targets_elsewhere() {
     node.expire_by_transaction(CHILD, "x");
     assert_eq!(node.expire_in(CHILD, 500), OpResult::Expire { more: false });
     node.assert_consistent();
-}
-
-#[test]
-fn the_claim_of_an_ending_lease_does_not_bar_the_expiry_of_its_key() {
-    let mut node = split_node();
-    let lease = node.grant();
-    assert!(node.attach("a", lease, Some("z")));
-    assert_eq!(node.write(PARENT, Op::Revoke { lease }).unwrap().1, OpResult::Done);
-    node.hold(PARENT, part(1, get("a")));
-    assert!(is_blocked(&node.try_write(PARENT, Op::SharedLease(Box::new(end(lease, None))))));
-    node.commit(PARENT, 1);
-    assert_eq!(reported(node.lease_step(PARENT, end(lease, None))), ["a"]);
-    node.expire_by_transaction(PARENT, "a");
-    assert_eq!(node.get("a"), None);
 }

@@ -21,11 +21,12 @@ fn hold_and_claim_encodings_are_stable() {
         is_expiry: true,
         idempotency: Some(IdempotencyKey { key: "i".into(), fingerprint: 7 }),
         result: None,
+        ends_leases: vec![4],
         pieces: "p".into(),
     };
     let footprint = "02 0161 026100 016b 026b00 01 016b 026b00 01 03 00";
     let effects = "01 016b 010176 00 01 0161 0162 02 00 00 00";
-    assert_eq!(encode(&record), hex(&format!("05 {footprint} {effects} 06 0175 01 01 0169 07 00 0170")));
+    assert_eq!(encode(&record), hex(&format!("05 {footprint} {effects} 06 0175 01 01 0169 07 00 0104 0170")));
     let wanted =
         [Wanted::Keys(span()), Wanted::KeysForPart(span()), Wanted::Lease(3), Wanted::Partition, Wanted::MissedSplit];
     let claims = Vec::from(wanted.map(|wanted| Claim { wanted, until_ms: 9 }));

@@ -55,6 +55,7 @@ fn part(number: u128, part: impl Into<Txn>) -> Hold {
         waits: false,
         is_expiry: false,
         ignores_quota: false,
+        ends_leases: Vec::new(),
         times_late: 0,
         piece: None,
     }
@@ -108,6 +109,19 @@ impl Node {
 
     fn finish(&mut self, group: GroupId, decision: &Decision) -> Outcome {
         self.apply(group, None, &Command::Finish { decision: Box::new(decision.clone()), after: Revision(0) })
+    }
+
+    /// Deletes the keys of a closed lease and ends it, as the gateway's transaction would. Returns the revision.
+    pub(super) fn end_lease(&mut self, lease: u64, keys: &[&'static str]) -> Revision {
+        for group in [PARENT, CHILD] {
+            let own = keys.iter().filter(|key| self.group_of(key) == group);
+            let deletes = all_of(Vec::from_iter(own.map(|key| Op::Delete { key: (*key).into() })));
+            let ends_leases = if group == PARENT { vec![lease] } else { Vec::new() };
+            assert!(self.hold(group, Hold { ends_leases, ..part(8, deletes) }).succeeded);
+        }
+        let decision = self.decide(8);
+        assert_eq!([PARENT, CHILD].map(|group| self.finish(group, &decision)), [Outcome::Ticked, Outcome::Ticked]);
+        decision.revision
     }
 
     fn commit(&mut self, group: GroupId, number: u128) -> Revision {

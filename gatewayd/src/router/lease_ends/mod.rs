@@ -1,0 +1,194 @@
+//! Ends shared leases at one revision for the whole cluster (ADR 58).
+//!
+//! Any node may do so, and several may try at once. A request that finds a lease closed completes its end before it
+//! reports that the lease is gone (LEASE-8).
+
+mod plan;
+
+use super::leases::leases_of;
+use super::{PartitionRef, Router, as_read_error, unexpected_response};
+use crate::auth::ReadConsistency;
+use bytes::Bytes;
+use mareedb_api::ApiError;
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::stable::command::{Op, OpResult, Txn};
+use mareedb_ipc::wire::stable::local_query::{Filter, LocalQueryKind};
+use mareedb_ipc::wire::stable::shared_lease::{ClosedKeys, Ending, LeaseStep, SharedLease};
+use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
+use mareedb_planted::planted;
+use std::collections::BTreeMap;
+use tokio::time::Instant;
+
+/// The end of a range that lies in the first partition, wherever the boundaries are. It contains no key.
+const LOWEST_KEY: &[u8] = &[0];
+
+/// What to do if an `on_expiry` put writes to a partition without a leader.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WithoutLeader {
+    Wait,
+    Fail,
+}
+
+/// Returns the leases that may have keys in a partition.
+fn adopted_by(partition: &PartitionRef, leases: &[&SharedLease]) -> Vec<u64> {
+    let overlaps = |(start, end): &(Bytes, Bytes)| partition.range.clip(start, end).is_some();
+    // The first partition may have been split since it described the lease.
+    let is_adopted =
+        |lease: &SharedLease| partition.range.start < lease.first_end || lease.adopters.iter().any(overlaps);
+    leases.iter().filter(|lease| is_adopted(lease)).map(|lease| lease.id).collect()
+}
+
+fn waits_for_partition(lease: u64, error: ApiError) -> ApiError {
+    let error = as_read_error(error);
+    let message = format!("lease {lease} is ending, and waits for a partition that has its keys: {}", error.message);
+    ApiError { message, ..error }
+}
+
+impl Router {
+    /// Calls [`Router::await_end_of_lease`] for the leases that may have caused a transaction's rejection.
+    pub(super) async fn await_ends_of_leases(&self, txn: &Txn, deadline: Instant) -> Result<(), ApiError> {
+        let revoked = txn.ops().filter_map(|op| if let Op::Revoke { lease } = op { Some(*lease) } else { None });
+        for lease in leases_of(txn).into_iter().chain(revoked).collect::<Vec<_>>() {
+            self.await_end_of_lease(lease, deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Completes the end of a lease if that has begun. Call this before telling a client that the lease is gone.
+    pub(crate) async fn await_end_of_lease(&self, id: u64, deadline: Instant) -> Result<(), ApiError> {
+        planted!(ClosedLeaseReported => return Ok(()));
+        // This node may not know of a split yet, so the number of partitions is no reason to skip the query.
+        let has_level = self.view().is_some_and(|view| view.may_have_level(TICKET_LEVEL));
+        if !has_level || self.is_bft() {
+            return Ok(());
+        }
+        let query = LocalQueryKind::SharedLease { id };
+        match self.shared_leases(query, ReadConsistency::Linearizable, deadline).await?.pop() {
+            Some(lease) if lease.ending.is_some() => self.end_lease(lease, deadline).await.map(drop),
+            _ => Ok(()),
+        }
+    }
+
+    /// Completes the end of a lease that a revocation has closed at `closed_at`, and returns the revision of that end.
+    pub(crate) async fn complete_revocation(
+        &self,
+        id: u64,
+        closed_at: Revision,
+        deadline: Instant,
+    ) -> Result<Revision, ApiError> {
+        let query = LocalQueryKind::SharedLease { id };
+        let lease = match self.shared_leases(query, ReadConsistency::Linearizable, deadline).await?.pop() {
+            Some(lease) if lease.ending.is_some() => lease,
+            // The lease has ended already, and the first partition knows when.
+            None if self.uses_tickets() => {
+                SharedLease { id, first_end: LOWEST_KEY.into(), adopters: Vec::new(), ending: None }
+            }
+            // A retry has found an outcome from before a restore.
+            _ => return Ok(closed_at),
+        };
+        self.end_lease(lease, deadline).await
+    }
+
+    /// Ends leases that are closed for the same reason, in ascending order. PART-9: it does not wait for the partitions
+    /// that only their `on_expiry` puts need.
+    pub(crate) async fn complete_ends(
+        &self,
+        leases: &[SharedLease],
+        ending: &Ending,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        self.end_leases(leases, ending, WithoutLeader::Fail, deadline).await.map(drop)
+    }
+
+    async fn end_lease(&self, lease: SharedLease, deadline: Instant) -> Result<Revision, ApiError> {
+        let (id, ending) = (lease.id, lease.ending.clone().unwrap_or(Ending::Expired));
+        let ended_at = Box::pin(self.end_leases(&[lease], &ending, WithoutLeader::Wait, deadline)).await;
+        ended_at.map_err(|error| waits_for_partition(id, error))
+    }
+
+    /// Ends closed leases, and returns the revision at which the last one has ended.
+    async fn end_leases(
+        &self,
+        leases: &[SharedLease],
+        ending: &Ending,
+        without_leader: WithoutLeader,
+        deadline: Instant,
+    ) -> Result<Revision, ApiError> {
+        let (mut open, mut count) = (Vec::from_iter(leases), leases.len());
+        let mut ended = BTreeMap::new();
+        while !open.is_empty() {
+            let attempted = &open[..count.clamp(1, open.len())];
+            // LEASE-8: the leases are closed everywhere before the first of their keys is deleted.
+            let keys = self.close_leases(attempted, deadline).await?;
+            ended.extend(keys.ended.iter().copied());
+            let ids = Vec::from_iter(attempted.iter().map(|lease| lease.id));
+            let transactions = plan::plan(&ids, keys, ending, |key| self.partition_of(key).group);
+            for transaction in transactions {
+                if without_leader == WithoutLeader::Fail {
+                    self.check_leaders_of_puts(&transaction)?;
+                }
+                let result = self.run_expiry(&transaction, deadline).await?;
+                if !result.succeeded {
+                    // A key has left its lease, or another node was faster. A smaller batch is less exposed.
+                    count = ids.len() / 2;
+                    break;
+                }
+                count = 2 * transaction.ends_leases.len();
+                ended.extend(transaction.ends_leases.iter().map(|id| (*id, result.revision)));
+            }
+            open.retain(|lease| !ended.contains_key(&lease.id));
+        }
+        Ok(ended.into_values().max().unwrap_or_default())
+    }
+
+    /// Closes leases in all partitions that may have their keys, and returns those keys.
+    async fn close_leases(&self, leases: &[&SharedLease], deadline: Instant) -> Result<ClosedKeys, ApiError> {
+        let mut ranges = Vec::new();
+        for lease in leases {
+            ranges.push((Bytes::new(), lease.first_end.clone()));
+            ranges.extend_from_slice(&lease.adopters);
+        }
+        let ranges = Filter::new(ranges, None);
+        let close = |partition: PartitionRef| async move {
+            let step = LeaseStep::Close { leases: adopted_by(&partition, leases) };
+            match self.lease_step(&partition, step, deadline).await?.results.pop() {
+                Some(OpResult::LeasesClosed(keys)) => Ok(*keys),
+                _ => Err(unexpected_response()),
+            }
+        };
+        let mut all = ClosedKeys::default();
+        for keys in self.for_each_partition(ranges.ranges(), deadline, close).await? {
+            all.items.extend(keys.items);
+            all.unlisted_from = all.unlisted_from.into_iter().chain(keys.unlisted_from).min();
+            all.ended.extend(keys.ended);
+        }
+        Ok(all)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemons::tests::later;
+    use crate::router::tests::{TestNode, split_view};
+    use mareedb_ipc::wire::FIRST_DATA_GROUP;
+    use mareedb_ipc::wire::gateway::FromConsensus;
+    use mareedb_ipc::wire::stable::local_query::LocalQueryResponse;
+
+    #[tokio::test]
+    async fn a_revocation_that_another_node_has_completed_returns_the_revision_of_the_end() {
+        let mut node = TestNode::new(Default::default());
+        node.consensus_sends(&FromConsensus::View(Box::new(split_view())));
+        let router = node.router.clone();
+        let revocation = node.serve(
+            router.complete_revocation(7, Revision(8), later()),
+            |_, _| Ok(LocalQueryResponse::SharedLeases(Vec::new())),
+            |group, _| {
+                assert_eq!(group, FIRST_DATA_GROUP);
+                let keys = ClosedKeys { ended: vec![(7, Revision(9))], ..ClosedKeys::default() };
+                Ok(OpResult::LeasesClosed(Box::new(keys)))
+            },
+        );
+        assert_eq!(revocation.await, Ok(Revision(9)));
+    }
+}

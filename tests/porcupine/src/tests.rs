@@ -9,7 +9,10 @@ type Step = (Value, Value);
 
 /// Returns a history in which each operation ends before the next one starts.
 fn sequence(steps: &[Step]) -> Vec<Operation> {
-    let operation = |(at, (call, outcome)): (usize, &Step)| json!({"process": at, "node": "n", "start_ns": 10 * at, "end_ns": 10 * at + 5, "call": call, "outcome": outcome});
+    let operation = |(at, (call, outcome)): (usize, &Step)| {
+        let (start, end) = (10 * at, 10 * at + 5);
+        json!({"process": at, "node": "n", "start_ns": start, "end_ns": end, "call": call, "outcome": outcome})
+    };
     steps.iter().enumerate().map(operation).map(|line| serde_json::from_value(line).unwrap()).collect()
 }
 

@@ -468,18 +468,18 @@ impl Import {
         drop(spans);
         let done = Tally { line: 1, ..Tally::default() };
         let mut writer = BatchWriter { client, total, done, progress: Progress::new() };
-        if !self.dry_run {
-            if let Err(failure) = until_signal(writer.write_all(input, self.syntax(), changed)).await {
-                writer.progress.show("");
-                output::to_stderr(&format!(
-                    "error: the import is incomplete: it stopped at {}. The {} preceding keys were written.\n       \
+        if !self.dry_run
+            && let Err(failure) = until_signal(writer.write_all(input, self.syntax(), changed)).await
+        {
+            writer.progress.show("");
+            output::to_stderr(&format!(
+                "error: the import is incomplete: it stopped at {}. The {} preceding keys were written.\n       \
                      Fix the cause and run the command again. It will overwrite those keys, and any later ones that \
                      were written too.\n",
-                    location(writer.done.line),
-                    writer.done.written
-                ));
-                return Err(failure);
-            }
+                location(writer.done.line),
+                writer.done.written
+            ));
+            return Err(failure);
         }
         let done = writer.done;
         drop(writer);

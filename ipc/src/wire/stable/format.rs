@@ -288,6 +288,7 @@ fn shared_leases() {
 
 #[test]
 fn the_query_for_a_used_group() {
+    use super::local_query::{LocalQueryKind, LocalQueryResponse};
     assert_encodings(vec![(LocalQueryKind::IsUsed, "11")]);
     assert_encodings(vec![(LocalQueryResponse::IsUsed(true), "0f 01")]);
 }

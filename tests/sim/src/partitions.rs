@@ -111,7 +111,7 @@ pub fn plan_with_transactions(seed: u64) -> Plan {
     let mut rng = Random::of(seed, 27);
     let mut plans = std::iter::repeat_with(|| plan(rng.next_u64()));
     let plan = plans.find(|plan| plan.spares == 0 && plan.byte_ns == 0).expect("the plans do not end");
-    // The scripts assume that a step is much shorter than a hold. In the other runs, the first split happens under load.
+    // The scripts assume that a step is much shorter than a hold. The other runs first split under load.
     let stages_hazards = seed.is_multiple_of(2) && !plan.fault_free && plan.delay_us <= 1_000 && plan.write_us <= 2_000;
     Plan {
         faulty_s: 10,

@@ -223,11 +223,7 @@ async fn transactions_that_wait_for_the_meta_group_are_shown() {
     let nodes = &mut testbed.cluster.nodes;
     run_ok(&nodes[0], &["partition", "split", "m"]);
     let (client, (committed, mut commits)) = (client_at(&nodes[0]), tokio::sync::mpsc::unbounded_channel());
-<<<<<<< Updated upstream
     // Each ticket that finishes a writer's parts is taken for the holds of another, so there are always some.
-=======
-    // A part is held until its writer's next transaction, so there are always holds.
->>>>>>> Stashed changes
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..WRITERS {
         let (client, committed) = (client.clone(), committed.clone());

@@ -142,8 +142,8 @@ async fn commit_after_deadline(stage: &mut Stage) -> Option<()> {
     Some(())
 }
 
-/// TXN-3: a round waits for a higher ceiling, which its leader is slow to apply. Meanwhile another node leads and issues
-/// a ticket to a participant, and the first node is elected again.
+/// TXN-3: a round waits for a higher ceiling, which its leader is slow to apply. Meanwhile another node leads and
+/// issues a ticket to a participant, and the first node is elected again.
 async fn elect_twice_during_round(stage: &mut Stage) -> Option<()> {
     /// A jump that revisions follow at once, and that passes a ceiling which has not been raised for a moment.
     const JUMP_MS: i64 = 490;

@@ -29,8 +29,8 @@ pub(super) struct Progress {
     pub(super) taken: BTreeMap<usize, Option<Item>>,
     /// The result of each read that is complete, by its index in that branch. Further parts leave these reads out.
     pub(super) reads: BTreeMap<usize, OpResult>,
-    /// Whether the reads that follow an unresolved take are left out. They would still see the key that it takes, which
-    /// counts towards the limits on counting and sorting. Their keys are already held by the first pass.
+    /// Whether the reads and range deletions that follow an unresolved take are left out. They would still see the key
+    /// that it takes, which counts towards their limits. Their keys are already held by the first pass.
     pub(super) defers_reads: bool,
     /// Whether every take is treated as if it crossed a boundary. Then only reads have large results, and each pass
     /// completes at least one of them.
@@ -160,8 +160,10 @@ pub(super) fn divide(txn: &Txn, partitions: &[Partition], progress: &Progress) -
                         division.add_lease_check(take);
                     }
                 },
-                _ if progress.reads.contains_key(&index) || (is_read(op) && progress.defers_reads && !is_next_take) => {
-                }
+                _ if progress.reads.contains_key(&index) => {}
+                _ if progress.defers_reads
+                    && !is_next_take
+                    && (is_read(op) || matches!(op, Op::DeleteRange { .. })) => {}
                 Op::Delete { key } if is_later_destination(key, ops, index, progress) => {
                     division.add(Op::Get { key: key.clone() }, Role::DeletedDestination(index))
                 }

@@ -474,8 +474,8 @@ impl Import {
             writer.progress.show("");
             output::to_stderr(&format!(
                 "error: the import is incomplete: it stopped at {}. The {} preceding keys were written.\n       \
-                     Fix the cause and run the command again. It will overwrite those keys, and any later ones that \
-                     were written too.\n",
+                 Fix the cause and run the command again. It will overwrite those keys, and any later ones that \
+                 were written too.\n",
                 location(writer.done.line),
                 writer.done.written
             ));

@@ -47,8 +47,8 @@ pub(crate) fn resolve(config: &Config, cores: usize) -> ThreadCounts {
     counts_for(config, Machine { cores: cores as u64, memory_bytes, locked_bytes, tasks })
 }
 
-/// Allows two cores for each worker, which also keeps a reader busy, and two for each shard, which also has a thread in
-/// consensusd. Reads and writes rarely peak together.
+/// Allows three workers and two shards for every four cores. More workers would speed up reads, but slow down writes to
+/// several partitions (docs/performance.md).
 fn counts_for(config: &Config, machine: Machine) -> ThreadCounts {
     let Machine { cores, memory_bytes, locked_bytes, tasks } = machine;
     let within = |limits: &[u64]| {
@@ -57,7 +57,9 @@ fn counts_for(config: &Config, machine: Machine) -> ThreadCounts {
     };
     let spare_tasks = tasks.saturating_sub(TASKS);
     let workers = match config.server.gateway_workers {
-        0 => within(&[cores.div_ceil(2), config.ipc.workers_within(memory_bytes), 1 + spare_tasks / TASKS_PER_WORKER]),
+        0 => {
+            within(&[(3 * cores + 1) / 4, config.ipc.workers_within(memory_bytes), 1 + spare_tasks / TASKS_PER_WORKER])
+        }
         configured => configured,
     };
     let by_tasks = 1 + spare_tasks.saturating_sub(u64::from(workers - 1) * TASKS_PER_WORKER) / TASKS_PER_SHARD;
@@ -104,8 +106,8 @@ mod tests {
     #[test]
     fn the_defaults_follow_the_cores_within_the_limits_on_memory_and_tasks() {
         let default = |machine| counts(&Config::default(), machine);
-        let by_cores = [1, 2, 3, 8, 128].map(|cores| default(Machine { cores, ..LARGE }));
-        assert_eq!(by_cores, [(1, 1), (1, 1), (2, 1), (4, 4), (8, 8)]);
+        let by_cores = [1, 2, 3, 4, 8, 128].map(|cores| default(Machine { cores, ..LARGE }));
+        assert_eq!(by_cores, [(1, 1), (1, 1), (2, 1), (3, 2), (6, 4), (8, 8)]);
         let by_memory = [128, 512, 2_048].map(|mib: u64| default(Machine { memory_bytes: mib << 20, ..LARGE }));
         assert_eq!(by_memory, [(1, 1), (1, 1), (4, 4)]);
         let by_tasks = [10, 64, 80, 168].map(|tasks| default(Machine { tasks, ..LARGE }));

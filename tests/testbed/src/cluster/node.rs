@@ -133,7 +133,7 @@ impl Node {
         let log = File::options().create(true).append(true).open(&self.log)?;
         let mut command = self.command(&self.server);
         command.arg("--config").arg(&self.config).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        // A build with fault injection then runs four workers and four shards. The other nodes have one of each, so
+        // A build with fault injection then runs six workers and four shards. The other nodes have one of each, so
         // that a cluster tests both.
         if ["node1", "node2"].contains(&self.name.as_str()) {
             command.env("MAREEDB_FAULT_CORES", "8");

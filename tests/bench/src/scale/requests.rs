@@ -3,7 +3,7 @@
 use super::objects::Kind;
 use crate::output::to_text;
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::channel::mpsc;
 use mareedb_api::etcd as pb;
 use mareedb_api::keys::after_prefix;
 use pb::kv_client::KvClient;
@@ -146,17 +146,23 @@ impl Endpoints {
             pb::WatchCreateRequest { key, range_end, start_revision: after + 1, prev_kv: true, ..Default::default() };
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let mut client = WatchClient::new(self.channel()).max_decoding_message_size(usize::MAX);
-        Ok(Watch(client.watch(stream::iter([request]).chain(stream::pending())).await.map_err(to_text)?.into_inner()))
+        let (mut requests, receiver) = mpsc::channel(1);
+        requests.try_send(request).map_err(to_text)?;
+        Ok(Watch { responses: client.watch(receiver).await.map_err(to_text)?.into_inner(), _requests: requests })
     }
 }
 
-/// The responses of one watch.
-pub(crate) struct Watch(Streaming<pb::WatchResponse>);
+/// One watch, which ends when this is dropped.
+pub(crate) struct Watch {
+    responses: Streaming<pb::WatchResponse>,
+    /// The stream, and with it the connection, stays open until its requests end.
+    _requests: mpsc::Sender<pb::WatchRequest>,
+}
 
 impl Watch {
     /// Waits for the next response, and returns its events.
     pub(crate) async fn next_events(&mut self) -> Result<Vec<pb::Event>, String> {
-        match tokio::time::timeout(REQUEST_TIMEOUT, self.0.message()).await {
+        match tokio::time::timeout(REQUEST_TIMEOUT, self.responses.message()).await {
             Ok(Ok(Some(response))) if !response.canceled => Ok(response.events),
             other => Err(format!("the watch stopped: {other:?}")),
         }

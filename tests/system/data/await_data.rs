@@ -47,7 +47,7 @@ async fn no_native_client_is_served_before_a_restore_has_filled_the_cluster() {
     await_json(node, "/v1/cluster", |status| !status["notices"].to_string().contains("AWAITING_DATA")).await;
 
     // The setting does not close a key space that its clients have emptied.
-    client_at(&new, 0).delete_range(prefix("")).await.unwrap();
+    client_at(&new, 0).delete_range(prefix("a")).await.unwrap();
     new.cluster.nodes.iter_mut().for_each(stop);
     new.cluster.start_all().unwrap();
     await_healthy(&new).await;

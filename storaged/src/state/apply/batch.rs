@@ -178,7 +178,8 @@ impl<'a> Batch<'a> {
         Ok(Version { value: Version::decode(&source)?.value, ..Version::decode(change)? }.encode())
     }
 
-    /// Moves the versions whose values have been released to disk, a few at a time. Nothing may read them afterwards.
+    /// Moves the versions whose values have been released to disk, a few at a time (ETCD-32). Nothing may read them
+    /// afterwards.
     pub(super) fn spill_copies(&mut self) -> Result<(), StoreError> {
         while self.has_copies() {
             let (mut versions, mut bytes) = (Vec::new(), 0);

@@ -450,6 +450,14 @@ mod tests {
         let mut node = TestNode::new(Default::default());
         let (transaction, router) = (split(&mut node, Some(NodeId(1))), node.router.clone());
         let mut request = Box::pin(router.transact_across("txn", &transaction, || ready(Ok(())), later()));
+        // Without readings of its clock, the gateway would assume that it had been paused.
+        let (running, mut ticks) = (router.clone(), tokio::time::interval(Duration::from_millis(20)));
+        tokio::spawn(async move {
+            loop {
+                ticks.tick().await;
+                running.pauses.check();
+            }
+        });
         let mut lifetimes_ms = Vec::new();
         while lifetimes_ms.len() < 3 {
             let (call, command) = node.next_proposal(request.as_mut()).await;

@@ -99,6 +99,8 @@ pub fn symptoms(fault: Fault) -> &'static [&'static str] {
         Fault::RetryIgnoresHold => &["ONCE-1"],
         Fault::HoldNeverExpires => &["TXN-3"],
         Fault::FinishRepeated => &["TXN-4"],
+        // A hold or its part may also change the parent during the split.
+        Fault::SplitIgnoresHolds | Fault::HoldIgnoresSplit => &["TXN-1", "PART-2"],
         _ if NEEDS_HAZARD.contains(&fault) => &["TXN-1"],
         _ if requires_transactions(fault) => &["TXN-1", "LIN-1", "ONCE-1"],
         // Other tests detect the remaining faults.

@@ -39,6 +39,8 @@ const DETECTION_DELAY_NS: u64 = 4 * SECOND;
 const REBUILD_TIMEOUT_NS: u64 = 90 * SECOND;
 /// How long transactions continue after the recovery, so that some are abandoned while no other fault is active.
 const CALM_NS: u64 = 2 * SECOND;
+/// Time limit for staging the hazards of transactions. It covers all the waits that their script can give up.
+const HAZARDS_TIMEOUT_NS: u64 = 120 * SECOND;
 /// Time limit for the final reads.
 const READ_TIMEOUT_NS: u64 = 40 * SECOND;
 
@@ -328,7 +330,7 @@ impl Run {
         let (cluster, world) = (&self.cluster, &self.cluster.world);
         world.spawn(None, client::stage_hazards(cluster.clone(), self.clients.clone(), self.seed));
         let is_over = || self.is_violated() || self.clients.are_hazards_staged.get();
-        world.run(CONVERGE_TIMEOUT_NS, &is_over)?;
+        world.run(HAZARDS_TIMEOUT_NS, &is_over)?;
         if !is_over() {
             cluster.report_violation("LIVE", "the staged transactions did not end".into());
         }

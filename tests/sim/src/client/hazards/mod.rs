@@ -170,7 +170,7 @@ async fn elect_twice_during_round(stage: &mut Stage) -> Option<()> {
 
 /// TXN-5: a participant is told to split while it has a hold. Another gateway then plans with the old boundaries.
 async fn split_during_and_before_hold(stage: &mut Stage) -> Option<()> {
-    /// The time within which a split that does not wait has a child.
+    /// The time within which a split that does not wait has begun.
     const SPLIT_MS: u64 = 700;
     let (during, after, old_partitions) = (stage.transaction(), stage.transaction(), stage.client.partitions());
     let held = stage.hold(&during, LONG_HOLDS).await?;

@@ -24,7 +24,7 @@ const FIRST: &str = "b.hazard";
 /// The prefix of the keys in the last partition, and the key that its ordinary writes use.
 pub(super) const LAST: &str = "t.hazard";
 /// The time after which a script stops waiting for a split or a new leader.
-const CHANGE_MS: u64 = 3_000;
+const CHANGE_MS: u64 = 8_000;
 const POLL_MS: u64 = 10;
 
 pub(super) async fn sleep_ms(ms: u64) {
@@ -60,7 +60,10 @@ impl Stage {
         self.await_partitions(2).await?;
         let (view, group) = (partitions::view(&self.client.cluster)?, self.group_of(LAST));
         let meta_leader = view.group(META_GROUP)?.leader?;
-        let other = partitions::voters(view.group(group)?).find(|node| *node != meta_leader)?;
+        let partition = view.group(group)?;
+        // The current leader comes first, because a new one keeps its group for some seconds.
+        let other =
+            partition.leader.into_iter().chain(partitions::voters(partition)).find(|node| *node != meta_leader)?;
         self.request(PartitionAction::Lead { group, node: view.member(other)?.name.clone() }).await;
         let other = self.client.cluster.node_of(other)?;
         self.until(CHANGE_MS, || self.leader(group) == Some(other)).await

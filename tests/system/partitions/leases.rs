@@ -2,6 +2,7 @@
 
 use super::{client_at, run_ok};
 use crate::support::{TIMEOUT, healthy, metric, test_cluster};
+use futures::future::join_all;
 use mareedb_api::v1::{self, op::Op};
 use mareedb_client::prefix;
 use mareedb_testbed::cluster::Node;
@@ -73,6 +74,30 @@ async fn lease_9_a_lease_that_needs_several_revisions_runs_its_puts_first() {
     assert_eq!(Vec::from_iter(left.iter().map(|item| item.key.clone())), ["b"], "LEASE-11");
     let mut after_put = v1::RangeRequest { revision: left[0].mod_revision, limit: 1, ..Default::default() };
     assert_eq!(client.next_page(&mut after_put).await.unwrap().items[0].key, "a", "LEASE-9");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lease_11_an_end_that_races_with_other_requests_happens_once_and_spares_overwritten_keys() {
+    let testbed = healthy(test_cluster(1, "")).await;
+    let (node, client) = (&testbed.cluster.nodes[0], &client_at(&testbed.cluster.nodes[0]));
+    run_ok(node, &["partition", "split", "m"]);
+    let race = |number: u32| async move {
+        let [source, target, contended] = ["x", "a", "y"].map(|prefix| format!("{prefix}/{number}"));
+        let lease = client.lease(TIMEOUT).await.unwrap();
+        client.put(source, "job").lease(&lease).on_expiry(target.clone(), None).await.unwrap();
+        client.put(contended.clone(), "old").lease(&lease).await.unwrap();
+        let id = lease.id().to_string();
+        // The write that finds the lease closed tries to end it too.
+        let until_rejected = async { while put_with(node, &format!("z/{number}"), &id).await == 200 {} };
+        let overwrite = async { client.put(contended.clone(), "new").await.unwrap() };
+        let (revoked_at, _, ()) = tokio::join!(revoke(node, &id), overwrite, until_rejected);
+        let put = client.get(target).await.unwrap().unwrap();
+        assert_eq!((put.mod_revision, put.version), (revoked_at, 1), "LEASE-11");
+    };
+    join_all((0..32).map(race)).await;
+    for (keys, count) in [("x/", 0), ("y/", 32), ("z/", 0)] {
+        assert_eq!(client.count(prefix(keys)).await.unwrap(), count, "LEASE-11: {keys}");
+    }
 }
 
 fn leased_put(key: String, lease: u64, target: Option<&'static str>) -> Op {

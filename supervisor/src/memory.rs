@@ -9,17 +9,16 @@ use std::path::Path;
 const FULL_CACHES_MEMORY_BYTES: u64 = 512 << 20;
 /// Minimum size of a cache.
 const CACHE_BYTES_MIN: u64 = 1 << 20;
-/// The memory for which a node without a limit sizes its budgets.
-const UNLIMITED_BYTES: u64 = 1 << 30;
 const MEMORY_FILES: [&str; 2] = ["memory.max", "memory.limit_in_bytes"];
 
-/// Returns the memory that the node may use, given `limits.memory_bytes` and the result of [`limit`].
-pub fn resolve(configured: u64, limit: u64) -> u64 {
+/// Returns the memory that the node may use, given `limits.memory_bytes` and the result of [`limit`], or `None` if it
+/// is unlimited.
+pub fn resolve(configured: u64, limit: u64) -> Option<u64> {
     match configured {
         // cgroup v1 reports the absence of a limit as nearly 2^63 bytes.
-        0 if limit >= 1 << 62 => UNLIMITED_BYTES,
-        0 => limit,
-        _ => configured.min(limit),
+        0 if limit >= 1 << 62 => None,
+        0 => Some(limit),
+        _ => Some(configured.min(limit)),
     }
 }
 

@@ -22,7 +22,7 @@ pub(crate) fn etcd_key_bytes_max(limits: &Limits) -> u64 {
     limits.request_bytes_max.saturating_sub(limits.value_bytes_max).min(KEY_BYTES_MAX as u64)
 }
 
-/// Returns the memory of the node.
+/// Returns the memory for which the node sizes its budgets. The setting is 0 if the supervisor has found no limit.
 pub(crate) fn memory_bytes(config: &Config) -> u64 {
     if config.limits.memory_bytes == 0 { 1 << 30 } else { config.limits.memory_bytes }
 }

@@ -203,8 +203,7 @@ fn shortest_put(number: u32) -> Request {
 
 /// Sends transactions to etcd and to a cluster, through a follower if it has one.
 async fn compare_wide(nodes: u8, transactions: Vec<Vec<u8>>, document: Option<String>) {
-    let cluster = etcd_cluster(nodes, "[limits]\nmemory_bytes = 2147483648\n");
-    let (Some(etcd), testbed) = join(start_reference(), cluster).await else { return };
+    let (Some(etcd), testbed) = join(start_reference(), etcd_cluster(nodes, "")).await else { return };
     let addr = testbed.cluster.nodes[(testbed.cluster.leader().await.unwrap() + 1) % usize::from(nodes)].etcd();
     for (number, txn) in transactions.into_iter().enumerate() {
         let (expected, actual) = join(raw_txn(etcd.addr, &txn), raw_txn(addr, &txn)).await;

@@ -359,6 +359,8 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -
         deleted.count += 1;
         Ok(bytes as u64)
     };
+    // The request's size limits the keys that it names, as it does for puts.
+    let is_named = budget.is_scaled && span.single_key().is_some();
     let mut next = Some(span.start.clone());
     'keys: while let Some(start) = next.take() {
         let (mut found, mut found_bytes) = (Vec::new(), 0);
@@ -370,7 +372,7 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -
             Ok(next.is_none())
         })?;
         for stored in found {
-            if budget.is_scaled && batch.written.is_large() {
+            if budget.is_scaled && !is_named && batch.written.is_large() {
                 let rest = Span { start: stored.key, end: span.end.clone() };
                 // A bulk delete skips the keys that the request has put.
                 let mut own = Vec::new();
@@ -386,7 +388,7 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -
                 bulk_delete::add_range(batch, &rest.start, &rest.end, own)?;
                 break 'keys;
             }
-            if batch.written.is_full() {
+            if !is_named && batch.written.is_full() {
                 return Err(Rejection::TooLarge.into());
             }
             record(batch, &stored, budget)?;

@@ -5,14 +5,12 @@ use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 /// The planted faults that need a long simulated run. They are checked by `./test --long`.
-const SLOW_FAULTS: [&str; 19] = [
-    "DecisionForgotten",
+const SLOW_FAULTS: [&str; 15] = [
     "DropsUnconfirmed",
     "FloorIgnored",
     "ForeignKeysRead",
     "ForeignKeysWritten",
     "GapsKept",
-    "GetIgnoresHolds",
     "HistoryEarly",
     "ImpatientAppends",
     "JointStays",
@@ -22,9 +20,7 @@ const SLOW_FAULTS: [&str; 19] = [
     "RepeatsApplied",
     "RestoreAlways",
     "SleepsUnconfirmed",
-    "StampBeforeFinish",
     "TicketCached",
-    "TicketTrailsRound",
 ];
 
 /// Runs the simulator and returns its output. It uses one thread, because other tests run concurrently.

@@ -115,7 +115,7 @@ impl WriteSet {
     /// write takes over.
     fn make_interim(&mut self, key: &[u8], version: &Bytes) -> Option<i64> {
         let at = self.last_position_of(key)?;
-        let number = u32::try_from(at).expect("further deletes are bulk deletes");
+        let number = u32::try_from(at).expect("a request names fewer keys, and its other deletes are bulk deletes");
         self.writes[at].interim = Some(Box::new((number, version.clone())));
         Some(std::mem::take(&mut self.writes[at].delta))
     }

@@ -4,6 +4,7 @@
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::two_phase::HOLD_MS;
 use mareedb_ipc::wire::storage::HoldStatus;
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// The interval between checks, which is also the idle time before the first ticket. A commit usually takes less.
@@ -20,14 +21,23 @@ pub(in crate::replica) struct HoldTimer {
     idle: (Instant, Duration),
     last_ticket: Instant,
     check_interval: Duration,
-    /// A time, the clock then, and a deadline that neither the earliest hold nor any first attempt's exceeded then.
-    sample: Option<(Instant, Revision, Revision)>,
+    /// The samples that may still cover a hold, oldest first. With only one, a hold that it has just missed would have
+    /// to wait for that sample's second, and then for another.
+    samples: VecDeque<Sample>,
+}
+
+/// The state of a partition with holds at one time.
+struct Sample {
+    at: Instant,
+    clock: Revision,
+    /// A deadline that neither the earliest hold nor any first attempt's exceeded.
+    deadline: Revision,
 }
 
 impl HoldTimer {
     pub(in crate::replica) fn new(now: Instant, status: HoldStatus) -> HoldTimer {
         let (idle, check_interval) = ((now, CHECK_INTERVAL), CHECK_INTERVAL);
-        HoldTimer { clock: status.clock, idle, last_ticket: now, check_interval, sample: None }
+        HoldTimer { clock: status.clock, idle, last_ticket: now, check_interval, samples: VecDeque::new() }
     }
 
     /// Returns the time until the next check.
@@ -57,17 +67,20 @@ impl HoldTimer {
     /// pace of the time.
     fn overdue(&mut self, now: Instant, status: HoldStatus) -> Revision {
         let Some(earliest) = status.earliest_deadline else {
-            self.sample = None;
+            self.samples.clear();
             return Revision(0);
         };
-        let latest = Revision(status.clock.0.saturating_add(Revision::from_unix_ms(HOLD_MS).0)).max(earliest);
-        let sample = self.sample.filter(|(_, _, deadline)| earliest <= *deadline);
-        let (since, clock, deadline) = *self.sample.insert(sample.unwrap_or((now, status.clock, latest)));
-        let elapsed_ms = u64::try_from(now.saturating_duration_since(since).as_millis()).unwrap_or(u64::MAX);
-        if elapsed_ms < HOLD_MS {
-            return Revision(0);
+        let after = |clock: Revision, ms| Revision(clock.0.saturating_add(Revision::from_unix_ms(ms).0));
+        let deadline = after(status.clock, HOLD_MS).max(earliest);
+        self.samples.retain(|sample| earliest <= sample.deadline);
+        if self.samples.back().is_none_or(|last| last.deadline < deadline && last.at + TICKET_INTERVAL_MAX <= now) {
+            self.samples.push_back(Sample { at: now, clock: status.clock, deadline });
         }
-        deadline.min(Revision(clock.0.saturating_add(Revision::from_unix_ms(elapsed_ms).0)))
+        let reached = |sample: &Sample| {
+            let elapsed_ms = u64::try_from(now.saturating_duration_since(sample.at).as_millis()).unwrap_or(u64::MAX);
+            (elapsed_ms >= HOLD_MS).then(|| sample.deadline.min(after(sample.clock, elapsed_ms)))
+        };
+        self.samples.iter().filter_map(reached).max().unwrap_or_default()
     }
 }
 
@@ -112,6 +125,17 @@ mod tests {
         let first_jump = |tickets: Vec<(u64, u64)>| tickets.into_iter().find(|(_, above)| *above > 0);
         assert_eq!(first_jump(tickets(3_000, true, |_| status(9, 7))), Some((1_100, 9 + HOLD_MS)));
         assert_eq!(first_jump(tickets(3_000, true, |ms| status(ms + 50, ms))), None);
+    }
+
+    #[test]
+    fn a_second_abandoned_hold_does_not_wait_twice() {
+        // The revisions are ahead of the time. The second hold arrives after 50 ms, and the first ends with its ticket.
+        let tickets = tickets(3_000, true, |ms| match ms {
+            0..50 => status(9, 9),
+            50..=1_100 => status(12, 9),
+            _ => status(9 + HOLD_MS, 12),
+        });
+        assert_eq!(tickets.into_iter().find(|(_, above)| *above >= 12 + HOLD_MS), Some((1_200, 12 + HOLD_MS)));
     }
 
     #[test]

@@ -75,7 +75,8 @@ struct Unanswered {
     failure: Failure,
     attempt: Attempt,
     error: AttemptError,
-    /// Whether the time has run out although the command was proposed, and the group has kept a working leader.
+    /// Whether the time has run out although the command was proposed, and the group has kept a working leader. So
+    /// has the meta group, for whose ticket a hold waits.
     is_slow: bool,
 }
 
@@ -301,8 +302,9 @@ impl Driver<'_> {
         let hold_timeout = Duration::from_millis(2 * hold_ms(self.times_late));
         let until = if group == META_GROUP { self.deadline } else { self.deadline.min(Instant::now() + hold_timeout) };
         let mut state = WriteState::<(Request, Bytes)>::Unnumbered;
-        let leader = || router.view().and_then(|view| view.group(group)?.leader);
-        let first_leader = leader();
+        let needed = [group, META_GROUP];
+        let leaders = || needed.map(|group| router.view().and_then(|view| view.group(group)?.leader));
+        let first_leaders = leaders();
         loop {
             let attempt = async {
                 if state.request().is_none() {
@@ -328,8 +330,8 @@ impl Driver<'_> {
                 Ok(next) if Instant::now() < until => next,
                 Ok(next) => {
                     let failure = next.failure();
-                    let is_slow =
-                        failure == Failure::OutcomeUnknown && leader() == first_leader && !router.is_down(group);
+                    let are_working = leaders() == first_leaders && !needed.iter().any(|it| router.is_down(*it));
+                    let is_slow = failure == Failure::OutcomeUnknown && are_working;
                     return Err(Unanswered { failure, attempt, error, is_slow });
                 }
                 Err(failure) => return Err(Unanswered { failure, attempt, error, is_slow: false }),
@@ -408,6 +410,7 @@ mod tests {
     use mareedb_ipc::wire::gateway::FromConsensus;
     use mareedb_ipc::wire::stable::command::{Op, OpResult, Txn};
     use mareedb_ipc::wire::stable::two_phase::{Branch, Held};
+    use mareedb_ipc::wire::view::ClusterView;
     use mareedb_ipc::wire::{NodeId, ReplicaId, Revision, decode};
     use std::future::{pending, ready};
     use std::pin::pin;
@@ -445,8 +448,8 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn a_hold_that_times_out_under_a_working_leader_is_retried_with_a_longer_lifetime() {
+    /// Lets the holds of a first attempt time out, and returns the lifetime of the next ones.
+    async fn lifetime_after_timeout(loses_meta_leader: bool) -> u64 {
         let mut node = TestNode::new(Default::default());
         let (transaction, router) = (split(&mut node, Some(NodeId(1))), node.router.clone());
         let mut request = Box::pin(router.transact_across("txn", &transaction, || ready(Ok(())), later()));
@@ -458,17 +461,37 @@ mod tests {
                 running.pauses.check();
             }
         });
-        let mut lifetimes_ms = Vec::new();
-        while lifetimes_ms.len() < 3 {
+        let (mut first_id, mut holds) = (None, 0);
+        loop {
             let (call, command) = node.next_proposal(request.as_mut()).await;
             match decode::<Command>(&command).unwrap() {
                 Command::OpenSession { .. } => node.respond_to_proposal(call, Ok(&Outcome::SessionOpen)),
-                Command::Hold(hold) => lifetimes_ms.push(hold_ms(hold.times_late)),
-                Command::Release { .. } => node.respond_to_proposal(call, Ok(&Outcome::Ticked)),
+                Command::Hold(hold) if *first_id.get_or_insert(hold.id) != hold.id => return hold_ms(hold.times_late),
+                Command::Hold(_) => {
+                    holds += 1;
+                    if holds == 2 && loses_meta_leader {
+                        let mut view = ClusterView::clone(&router.view().unwrap());
+                        view.groups[0].leader = None;
+                        node.consensus_sends(&FromConsensus::View(Box::new(view)));
+                    }
+                }
+                Command::Release { .. } => {
+                    split(&mut node, Some(NodeId(1)));
+                    node.respond_to_proposal(call, Ok(&Outcome::Ticked));
+                }
                 other => panic!("{other:?}"),
             }
         }
-        assert_eq!(lifetimes_ms, [1_000, 1_000, 4_000]);
+    }
+
+    #[tokio::test]
+    async fn a_hold_that_times_out_under_a_working_leader_is_retried_with_a_longer_lifetime() {
+        assert_eq!(lifetime_after_timeout(false).await, 4_000);
+    }
+
+    #[tokio::test]
+    async fn a_hold_that_times_out_without_the_meta_group_keeps_its_lifetime() {
+        assert_eq!(lifetime_after_timeout(true).await, 1_000);
     }
 
     #[tokio::test]

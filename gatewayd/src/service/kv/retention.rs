@@ -105,9 +105,19 @@ fn prefixes_in(status: &ReplicaStatus, range: &KeyRange) -> Vec<(Bytes, u64)> {
 
 /// Gives a partition the prefixes of the `first` one.
 async fn copy(router: &Router, first: &ReplicaStatus, part: &PartitionRef, deadline: Instant) -> Result<(), ApiError> {
-    let op = Op::CopyRetention { prefixes: prefixes_in(first, &part.range), as_of: first.revision };
-    while router.write_in(part, "retention", op.clone(), deadline).await? == Some(OpResult::Expire { more: true }) {}
-    Ok(())
+    let (mut prefixes, mut as_of) = (prefixes_in(first, &part.range), first.revision);
+    loop {
+        let result = router.write_in(part, "retention", Op::CopyRetention { prefixes, as_of }, deadline).await?;
+        if result != Some(OpResult::Expire { more: true }) {
+            return Ok(());
+        }
+        // The partition may know a later revision, from an incomplete copy or from a change that a recovery of the
+        // first partition has lost. A new ticket exceeds both, even if the first partition is idle.
+        let first_key = [(Bytes::new(), Bytes::from_static(&[0]))];
+        let closed = Box::pin(router.common_revision(&first_key, deadline)).await?;
+        let first = router.replica_status(Linearizable, deadline).await?;
+        (prefixes, as_of) = (prefixes_in(&first, &part.range), first.revision.max(closed));
+    }
 }
 
 /// Brings a change that the first partition has applied to the other partitions of its prefix.
@@ -159,4 +169,30 @@ async fn common_status(router: &Router, deadline: Instant) -> Result<ReplicaStat
         }
     }
     Ok(status)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemons::tests::later;
+    use crate::router::tests::{TestNode, split_view, status_at};
+    use mareedb_ipc::wire::gateway::FromConsensus;
+    use mareedb_ipc::wire::stable::local_query::LocalQueryResponse;
+
+    #[tokio::test]
+    async fn part_11_a_copy_overtakes_a_revision_that_the_first_partition_has_lost() {
+        let mut node = TestNode::new(Default::default());
+        node.consensus_sends(&FromConsensus::View(Box::new(split_view())));
+        let (router, first) = (node.router.clone(), status_at(3));
+        let (part, mut accepted) = (router.partition_of(b"z"), Vec::new());
+        let apply = |_, op| {
+            let Op::CopyRetention { as_of, .. } = op else { panic!("{op:?}") };
+            accepted.push(as_of.0 >= 5);
+            assert!(accepted.len() <= 2, "PART-11");
+            Ok(if as_of.0 >= 5 { OpResult::Done } else { OpResult::Expire { more: true } })
+        };
+        let copying = Box::pin(copy(&router, &first, &part, later()));
+        node.serve(copying, |_, _| Ok(LocalQueryResponse::Status(status_at(3))), apply).await.unwrap();
+        assert_eq!(accepted, [false, true]);
+    }
 }

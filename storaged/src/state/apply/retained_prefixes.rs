@@ -50,7 +50,7 @@ pub(super) fn retain(state: &mut StateRecord, prefix: &Bytes, history_ms: u64) -
     Ok(result)
 }
 
-/// Executes `CopyRetention`.
+/// Executes `CopyRetention`. Its result asks for another copy unless the partition now has these prefixes.
 pub(super) fn copy(state: &mut StateRecord, prefixes: &[(Bytes, u64)], as_of: Revision) -> Result<OpResult, Abort> {
     if !state.uses_tickets() {
         return Err(Abort::Rejected(Outcome::Unsupported));
@@ -59,7 +59,7 @@ pub(super) fn copy(state: &mut StateRecord, prefixes: &[(Bytes, u64)], as_of: Re
     let is_outdated = as_of < state.partition.retained_as_of;
     planted!(OldRetentionCopied => let is_outdated = false);
     if is_outdated {
-        return Ok(OpResult::Done);
+        return Ok(OpResult::Expire { more: true });
     }
     let mut names: Vec<&[u8]> = Vec::new();
     for (prefix, history_ms) in prefixes {

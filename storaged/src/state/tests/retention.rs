@@ -28,8 +28,8 @@ fn part_11_a_partition_keeps_the_newest_copy_of_the_retained_prefixes() {
     let copied = retained(&node);
     assert_eq!(Vec::from_iter(copied.iter().map(|it| (&it.0[..], it.1))), [(&b"x"[..], 2_000), (&b"y"[..], 3_000)]);
 
-    copy(&mut node, &[], 4);
-    assert_eq!(retained(&node), copied, "PART-11");
+    let outdated = copy(&mut node, &[], 4);
+    assert_eq!((outdated, retained(&node)), (OpResult::Expire { more: true }, copied.clone()), "PART-11");
     copy(&mut node, &[("y", 9_000)], 6);
     assert_eq!(retained(&node), [(Bytes::from("y"), 9_000, copied[1].2)]);
 }

@@ -285,6 +285,22 @@ fn a_read_after_a_take_is_deferred_if_it_exceeds_a_limit() {
 }
 
 #[test]
+fn a_range_deletion_after_a_take_is_deferred_if_it_exceeds_a_limit() {
+    let delete = Op::DeleteRange { start: "l".into(), end: "m".into(), in_parts: false };
+    let txn = transaction(vec![take("l", "m", "x"), delete.clone()]);
+    let (mut coordinator, _) = start(&txn, Acquisition::Parallel);
+    let too_many = held_as(Branch::Invalid("too many keys".into()));
+    assert!(!holds(respond(&mut coordinator, [(1, too_many)]))[&1].part.success.contains(&delete));
+    let found = range(&[item("l1", Revision(2))], true);
+    let last = holds(respond(&mut coordinator, [(1, held(85, vec![found]))]));
+    assert_eq!(last[&1].part.success, [Op::Delete { key: "l1".into() }, delete]);
+    let deleted = || OpResult::DeleteRange { deleted: 4_095, next: None };
+    let source = held(90, vec![OpResult::Delete { deleted: true }, deleted()]);
+    commit(respond(&mut coordinator, [(1, source), (3, held(90, vec![OpResult::Put]))]));
+    assert_eq!(committed(&mut coordinator).results[1], deleted());
+}
+
+#[test]
 fn results_that_are_too_large_only_before_the_merge_take_further_passes() {
     let first = || Op::Range { start: "a".into(), end: "n".into(), limit: 1 };
     let txn = transaction(vec![first(), first(), put("b"), first()]);

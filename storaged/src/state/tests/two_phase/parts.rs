@@ -100,6 +100,14 @@ fn results_beyond_the_limit_end_with_an_item_without_its_value() {
 }
 
 #[test]
+fn a_part_may_have_three_operations_for_each_one_of_its_transaction() {
+    let mut node = split_node();
+    let gets = |count| all_of(vec![get("x"); count]);
+    assert!(matches!(node.hold(CHILD, part(1, gets(3 * 4_096))).success, Branch::Done(_)));
+    assert!(matches!(node.try_hold(CHILD, part(2, gets(3 * 4_096 + 1))), Outcome::Invalid { .. }));
+}
+
+#[test]
 fn a_hold_in_pieces_takes_effect_with_the_last_one() {
     let mut node = split_node();
     let send = |node: &mut Node, whole: Hold| {

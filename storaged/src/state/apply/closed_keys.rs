@@ -7,6 +7,7 @@ use super::txn::ranges;
 use super::{expiry_targets, write};
 use crate::state::error::StoreError;
 use crate::state::keys;
+use crate::state::read::stored::Stored;
 use crate::state::records::Lease;
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
@@ -19,10 +20,13 @@ use std::ops::Bound;
 /// Limits on the keys that one entry lists. The first may be larger.
 const KEYS_MAX: usize = if cfg!(test) { 3 } else { 4_096 };
 const BYTES_MAX: usize = 1 << 20;
+/// Limit on the versions that their expiry replaces in this partition, which are held in memory for the history.
+const REPLACED_BYTES_MAX: usize = if cfg!(test) { 1 << 10 } else { 16 << 20 };
 
 /// Lists the keys that leases have in this partition's range `own`, as far as they fit.
 pub(super) fn list(batch: &Batch, ids: &[u64], own: &KeyRange) -> Result<ClosedKeys, StoreError> {
-    let (mut list, mut bytes) = (ClosedKeys::default(), 0);
+    let (mut list, mut bytes, mut replaced_bytes) = (ClosedKeys::default(), 0, 0);
+    let mut targets = BTreeSet::new();
     for &id in ids {
         let lease = batch.read::<Lease>(&keys::lease(id))?;
         if batch.state.partition.owns_leases() && lease.as_ref().and_then(Lease::closed_at).is_none() {
@@ -33,9 +37,18 @@ pub(super) fn list(batch: &Batch, ids: &[u64], own: &KeyRange) -> Result<ClosedK
             continue;
         }
         for key in first_keys(batch, id, own, KEYS_MAX - list.items.len() + 1)? {
-            let Some(item) = item(batch, &key)? else { continue };
+            let Some(version) = stored(batch, &key)? else { continue };
+            let item = item(batch, &version)?;
             bytes += item.bytes();
-            if list.items.len() == KEYS_MAX || (!list.items.is_empty() && bytes > BYTES_MAX) {
+            replaced_bytes += version.version_bytes();
+            if let Some(target) = item.expiry.as_ref().and_then(|expiry| expiry.target(&key))
+                && own.contains(target)
+                && targets.insert(target.clone())
+            {
+                replaced_bytes += stored(batch, target)?.map_or(0, |version| version.version_bytes());
+            }
+            let is_too_large = bytes > BYTES_MAX || replaced_bytes > REPLACED_BYTES_MAX;
+            if list.items.len() == KEYS_MAX || (!list.items.is_empty() && is_too_large) {
                 list.unlisted_from = Some(id);
                 break;
             }
@@ -59,18 +72,23 @@ fn first_keys(batch: &Batch, id: u64, own: &KeyRange, count: usize) -> Result<Ve
     Ok(sources.iter().cloned().chain(others.map(<[u8]>::to_vec)).collect())
 }
 
-/// Returns as much of a key's version as its expiry needs.
-fn item(batch: &Batch, key: &[u8]) -> Result<Option<Item>, StoreError> {
+/// Returns a key's current version, without reading a large value.
+fn stored(batch: &Batch, key: &[u8]) -> Result<Option<Stored>, StoreError> {
     let mut found = None;
     ranges::scan(batch, key, &[key, &[0]].concat(), |stored| {
-        found = Some(stored.item(batch.base(), true)?);
+        found = Some(stored);
         Ok(false)
     })?;
-    let Some(item) = found else { return Ok(None) };
+    Ok(found)
+}
+
+/// Returns as much of a version as its expiry needs.
+fn item(batch: &Batch, version: &Stored) -> Result<Item, StoreError> {
+    let item = version.item(batch.base(), true)?;
     let put = item.expiry.as_ref().and_then(|expiry| expiry.on_expiry.as_ref());
     let value = match put.is_some_and(|put| put.value.is_none()) {
-        true => write::current(batch, key)?.and_then(|version| version.value).unwrap_or_default(),
+        true => write::current(batch, &item.key)?.and_then(|version| version.value).unwrap_or_default(),
         false => Bytes::new(),
     };
-    Ok(Some(Item { value, by: String::new(), ..item }))
+    Ok(Item { value, by: String::new(), ..item })
 }

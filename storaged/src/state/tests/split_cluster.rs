@@ -424,6 +424,23 @@ fn closing_lists_the_keys_with_targets_first_and_says_where_it_has_stopped() {
 }
 
 #[test]
+fn closing_lists_only_as_many_keys_as_their_expiry_can_hold_in_memory() {
+    let mut node = Node::at_level(LEVEL);
+    node.split();
+    let (leases, value) = ([(); 2].map(|()| node.grant_shared(1_000)), Bytes::from(vec![0; 600]));
+    for (key, target) in [("n", "x"), ("o", "y")] {
+        let lifetime = KeyLifetime::Lease(leases[0]);
+        node.write(CHILD, Op::PutExpiring { key: key.into(), value: value.clone(), lifetime, on_expiry: None });
+        node.write(CHILD, Op::Put { key: target.into(), value: value.clone() });
+    }
+    assert!(node.attach("p", leases[1], Some("x")) && node.attach("q", leases[1], Some("y")));
+    for lease in leases {
+        let keys = node.close(CHILD, &[lease]);
+        assert_eq!((keys.items.len(), keys.unlisted_from), (1, Some(lease)));
+    }
+}
+
+#[test]
 fn lease_9_holds_for_keys_that_were_attached_below_format_level_5() {
     let mut node = Node::at_level(4);
     node.split();

@@ -21,11 +21,12 @@ pub(super) fn target_of(item: &Item) -> Option<&Bytes> {
     item.expiry.as_ref()?.target(&item.key)
 }
 
-/// Returns the transaction that deletes these items and executes their puts, unless one of them has changed.
+/// Returns the transaction that deletes these items and executes their puts, unless one that has a put has changed.
+/// Any other item must belong to one of the `closed_leases`, and is spared if it has changed.
 ///
 /// As within a partition, the items expire in order. One that an earlier put has overwritten no longer expires, and
 /// the first put to a target prevails.
-pub(super) fn expiry_of(items: &[Item], ending: &Ending) -> Transaction {
+pub(super) fn expiry_of(items: &[Item], closed_leases: &[u64], ending: &Ending) -> Transaction {
     let (mut writes, mut targets) = (BTreeMap::new(), BTreeSet::new());
     for item in items {
         if targets.contains(&item.key) {
@@ -47,12 +48,14 @@ pub(super) fn expiry_of(items: &[Item], ending: &Ending) -> Transaction {
         Some(value) => Op::Put { key: key.clone(), value: value.clone() },
         None => Op::Delete { key: key.clone() },
     };
-    let (compare, success) = (items.iter().map(is_unchanged).collect(), writes.into_iter().map(write).collect());
+    let with_puts = items.iter().filter(|item| item.expiry.as_ref().is_some_and(|expiry| expiry.on_expiry.is_some()));
+    let (compare, success) = (with_puts.map(is_unchanged).collect(), writes.into_iter().map(write).collect());
     Transaction {
         txn: Txn { compare, success, failure: Vec::new() },
         by: if let Ending::RevokedBy(user) = ending { user.clone() } else { String::new() },
         is_expiry: *ending == Ending::Expired,
         ignores_quota: true,
+        closed_leases: closed_leases.to_vec(),
         ..Transaction::default()
     }
 }
@@ -66,7 +69,7 @@ impl Router {
     }
 
     async fn expire_item(&self, item: Item, deadline: Instant) -> Result<(), ApiError> {
-        let transaction = expiry_of(&[item], &Ending::Expired);
+        let transaction = expiry_of(&[item], &[], &Ending::Expired);
         self.check_leaders_of_puts(&transaction)?;
         self.run_expiry(&transaction, deadline).await.map(drop)
     }

@@ -155,6 +155,7 @@ impl Attempt<'_> {
             is_expiry: self.transaction.is_expiry,
             ignores_quota: self.transaction.ignores_quota || !part.adds_data,
             ends_leases: if is_first { self.transaction.ends_leases.clone() } else { Vec::new() },
+            closed_leases: self.transaction.closed_leases.clone(),
             times_late: self.times_late,
             piece: None,
         };

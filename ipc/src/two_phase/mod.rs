@@ -36,6 +36,8 @@ pub struct Transaction {
     pub ignores_quota: bool,
     /// The closed leases that end with the `success` branch. The transaction must have a part in the first partition.
     pub ends_leases: Vec<u64>,
+    /// The closed leases whose keys the `success` branch expires, in ascending order. Its deletes spare other keys.
+    pub closed_leases: Vec<u64>,
 }
 
 /// How an attempt acquires its holds.
@@ -82,6 +84,7 @@ impl Proposal {
                 idempotency: None,
                 result: None,
                 ends_leases: Vec::new(),
+                closed_leases: Vec::new(),
                 replaces: whole.replaces || number > 0,
                 piece: Some(Piece { bytes: encoded.slice_ref(bytes), is_last: number + 1 == count }),
                 ..**whole

@@ -258,6 +258,7 @@ faults! {
     DeadlineIgnored,
     DecisionForgotten,
     DenialLiftedLocally,
+    DetachedKeyExpires,
     DiskWaitIsDeadlock,
     EarlyEndAccepted,
     EarlyReadUnchecked,

@@ -412,6 +412,7 @@ fn two_phase_steps() -> Vec<Step> {
             is_expiry: false,
             ignores_quota: false,
             ends_leases: Vec::new(),
+            closed_leases: Vec::new(),
             times_late: 0,
             piece: None,
         }))

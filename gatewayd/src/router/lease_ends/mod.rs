@@ -129,7 +129,7 @@ impl Router {
                 }
                 let result = self.run_expiry(&transaction, deadline).await?;
                 if !result.succeeded {
-                    // A key has left its lease, or another node was faster. A smaller batch is less exposed.
+                    // A key with a put has left its lease, or another node was faster. A smaller batch is less exposed.
                     count = ids.len() / 2;
                     break;
                 }

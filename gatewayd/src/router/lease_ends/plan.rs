@@ -56,7 +56,8 @@ pub(super) fn plan(
     let ends_leases = Vec::from_iter(ids.iter().copied().filter(|id| is_whole(*id) && !ended.contains(id)));
     if !ends_leases.is_empty() {
         items.retain(|item| is_whole(lease_of(item)));
-        let mut transaction = Transaction { ends_leases, ..expiry_of(&items, ending) };
+        let mut transaction = expiry_of(&items, &ends_leases, ending);
+        transaction.ends_leases = ends_leases;
         // This makes the first partition a participant even if it has none of the keys.
         transaction.txn.failure.push(Op::Count { start: Bytes::new(), end: LOWEST_KEY.into() });
         return vec![transaction];
@@ -73,7 +74,7 @@ pub(super) fn plan(
     let (mut transactions, mut rest) = (Vec::new(), &items[..]);
     while !rest.is_empty() {
         let (batch, later) = rest.split_at(fitting(rest, &group_of));
-        transactions.push(expiry_of(batch, ending));
+        transactions.push(expiry_of(batch, &ids[..1], ending));
         rest = later;
     }
     transactions
@@ -123,6 +124,15 @@ mod tests {
         let after_first = |unlisted_from| ClosedKeys { ended: vec![(1, Revision(1))], ..listed(&items, unlisted_from) };
         assert_eq!(described(&planned(after_first(None))), ["-a [2]"]);
         assert!(planned(after_first(Some(1))).is_empty());
+    }
+
+    #[test]
+    fn only_a_change_of_a_key_with_a_put_makes_the_end_fail() {
+        let items = [item(1, "a", None), item(1, "b", Some("b")), item(2, "c", Some("z"))];
+        let whole = planned(listed(&items, None)).remove(0);
+        assert_eq!(Vec::from_iter(whole.txn.compare.iter().map(|it| it.key.clone())), ["b", "c"]);
+        assert_eq!(whole.closed_leases, [1, 2], "LEASE-11");
+        assert_eq!(planned(listed(&items, Some(1)))[0].closed_leases, [1], "LEASE-11");
     }
 
     #[test]

@@ -414,6 +414,7 @@ fn transactions_across_partitions() {
         is_expiry: false,
         ignores_quota: true,
         ends_leases: vec![4],
+        closed_leases: vec![5],
         times_late: 2,
         piece: Some(Piece { bytes: letter("p"), is_last: true }),
     };
@@ -425,7 +426,7 @@ fn transactions_across_partitions() {
     assert_encodings(vec![
         (
             Command::Hold(Box::new(hold)),
-            "0e 030504 09 00 0102016b 00 0175 01016907 0101060100 01 00 01 00 01 0104 02 01017001",
+            "0e 030504 09 00 0102016b 00 0175 01016907 0101060100 01 00 01 00 01 0104 0105 02 01017001",
         ),
         (Command::Release { id }, "0f 09"),
         (Command::Commit(Box::new(commit)), "10 030504 09 01 020201 0101 08 0101060100"),

@@ -63,8 +63,11 @@ pub struct Hold {
     /// Whether the part may exceed the quota, as the `on_expiry` put of a key may.
     pub ignores_quota: bool,
     /// The closed leases that end if the `success` branch applies. It is ruled out if one of them has ended already.
-    /// Only the first partition gets them.
+    /// Only the first partition gets them, in ascending order.
     pub ends_leases: Vec<u64>,
+    /// The closed leases whose keys the `success` branch expires, in ascending order. If there are any, its deletes
+    /// spare the keys that are attached to none of them.
+    pub closed_leases: Vec<u64>,
     /// The number of earlier attempts that have missed their deadlines. See [`hold_ms`].
     pub times_late: u8,
     /// A piece of a hold that is too large for one command. The part is then empty.

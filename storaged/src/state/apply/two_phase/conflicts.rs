@@ -222,6 +222,11 @@ pub(super) fn check_part(batch: &mut Batch, hold: &Hold, own: &Footprint) -> Res
         }
         return Ok(Some(blocked));
     }
+    // LEASE-11: both transactions could succeed otherwise, and the second would report a wrong revision for the end.
+    let is_ended_here = |id: &u64| hold.ends_leases.binary_search(id).is_ok();
+    if !hold.ends_leases.is_empty() && holds.others(Some(hold.id)).any(|it| it.ends_leases.iter().any(is_ended_here)) {
+        return Ok(Some(Blocked(Bytes::new())));
+    }
     // A claim may be waiting for this very transaction, so it cannot bar a further hold.
     if !holds.by_id.contains_key(&hold.id)
         && let Some(blocked) = barred(holds, own)

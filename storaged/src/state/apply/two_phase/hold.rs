@@ -130,7 +130,8 @@ fn acquire(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Result<Out
     }
     let succeeded = txn::comparisons_hold(batch, &hold.part)? && shared_leases::are_ending(batch, &hold.ends_leases)?;
     let (success, success_effects) = match succeeded {
-        true => rehearse(batch, hold, &hold.part.success, context)?,
+        true if hold.closed_leases.is_empty() => rehearse(batch, hold, &hold.part.success, context)?,
+        true => rehearse_expiry(batch, hold, context)?,
         false => (Branch::Impossible, Effects::default()),
     };
     let (mut failure, failure_effects) = rehearse(batch, hold, &hold.part.failure, context)?;
@@ -157,6 +158,30 @@ fn acquire(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Result<Out
     };
     super::store(batch, hold.id, record)?;
     Ok(Outcome::Held(Box::new(Held { deadline, succeeded, success, failure })))
+}
+
+/// Rehearses the expiry of the keys of closed leases. LEASE-11: a key that has left its lease is spared. If it made the
+/// transaction fail instead, a client that overwrites those keys one by one would keep the lease from ending.
+fn rehearse_expiry(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Result<(Branch, Effects), StoreError> {
+    let (mut ops, mut spared) = (Vec::new(), Vec::new());
+    for op in &hold.part.success {
+        let is_spared = match op {
+            Op::Delete { key } => write::current(batch, key)?
+                .and_then(|version| version.expiry)
+                .is_none_or(|expiry| hold.closed_leases.binary_search(&expiry.lease).is_err()),
+            _ => false,
+        };
+        planted!(DetachedKeyExpires => let is_spared = false);
+        spared.push(is_spared);
+        ops.extend((!is_spared).then(|| op.clone()));
+    }
+    let (mut branch, effects) = rehearse(batch, hold, &ops, context)?;
+    if let Branch::Done(results) = &mut branch {
+        let mut executed = std::mem::take(results).into_iter();
+        let result_of = |is_spared| if is_spared { Some(OpResult::Delete { deleted: false }) } else { executed.next() };
+        results.extend(spared.into_iter().filter_map(result_of));
+    }
+    Ok((branch, effects))
 }
 
 /// Runs a branch at the revision [`PENDING`], and rolls it back.

@@ -180,6 +180,7 @@ fn a_lease_with_a_target_elsewhere_is_left_to_one_transaction() {
     assert_eq!(node.write(PARENT, Op::Revoke { lease }).unwrap().1, OpResult::Done);
     // A comparison in another partition has failed.
     assert!(node.hold(PARENT, ending(2)).succeeded);
+    assert!(is_blocked(&node.try_hold(PARENT, ending(4))), "LEASE-11: only one transaction at a time may end it");
     let decision = Decision { succeeded: false, ..node.decide(2) };
     node.finish(PARENT, &decision);
     assert_eq!(node.close(PARENT, &[lease]).items[0].value, "v", "LEASE-11");
@@ -200,4 +201,21 @@ fn an_adopter_reports_the_keys_of_a_lease_whose_grant_the_first_partition_has_lo
     node.expire_by_transaction(CHILD, "x");
     assert_eq!(node.expire_in(CHILD, 500), OpResult::Expire { more: false });
     node.assert_consistent();
+}
+
+#[test]
+fn lease_11_the_end_of_a_lease_spares_the_keys_that_have_left_it() {
+    let mut node = split_node();
+    let [lease, other] = [(); 2].map(|()| node.grant_shared(1_000));
+    let keys = ["n", "o", "p", "q"];
+    assert!(keys.into_iter().all(|key| node.attach(key, lease, None)));
+    node.close(CHILD, &[lease]);
+    node.write(CHILD, put("n", "successor"));
+    assert!(node.attach("p", other, None));
+    let deletes = all_of(keys.map(|key| Op::Delete { key: key.into() }));
+    let held = node.hold(CHILD, Hold { closed_leases: vec![lease], ..part(1, deletes) });
+    let results = [false, true, false, true].map(|deleted| OpResult::Delete { deleted });
+    assert_eq!(held.success, Branch::Done(results.into()), "LEASE-11");
+    node.commit(CHILD, 1);
+    assert_eq!(keys.map(|key| node.get(key).is_some()), [true, false, true, false], "LEASE-11");
 }

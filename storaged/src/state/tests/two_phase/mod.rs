@@ -56,6 +56,7 @@ fn part(number: u128, part: impl Into<Txn>) -> Hold {
         is_expiry: false,
         ignores_quota: false,
         ends_leases: Vec::new(),
+        closed_leases: Vec::new(),
         times_late: 0,
         piece: None,
     }

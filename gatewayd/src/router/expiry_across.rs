@@ -6,15 +6,20 @@
 use super::{AttemptError, Router};
 use bytes::Bytes;
 use futures::StreamExt;
-use mareedb_api::ApiError;
-use mareedb_ipc::two_phase::Transaction;
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::two_phase::{Transaction, extent};
+use mareedb_ipc::wire::META_GROUP;
 use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Item, Op, Txn, TxnResult};
 use mareedb_ipc::wire::stable::shared_lease::Ending;
 use std::collections::{BTreeMap, BTreeSet};
-use tokio::time::Instant;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
 
 /// Maximum number of keys that one partition's report expires concurrently.
 const CONCURRENCY_MAX: usize = 64;
+/// The time by which an expiry that no request waits for may exceed its deadline. A transaction that is given up has
+/// achieved nothing, so this covers its attempts up to the one with the longest holds (LEASE-2).
+pub(super) const OVERTIME: Duration = Duration::from_secs(30);
 
 /// Returns the other key, if any, that an item's expiry writes.
 pub(super) fn target_of(item: &Item) -> Option<&Bytes> {
@@ -70,18 +75,38 @@ impl Router {
 
     async fn expire_item(&self, item: Item, deadline: Instant) -> Result<(), ApiError> {
         let transaction = expiry_of(&[item], &[], &Ending::Expired);
-        self.check_leaders_of_puts(&transaction)?;
-        self.run_expiry(&transaction, deadline).await.map(drop)
+        self.run_background_expiry(&transaction, deadline).await.map(drop)
     }
 
     /// PART-9: a caller that has other keys to expire does not wait for a target's partition, but comes back later.
-    pub(super) fn check_leaders_of_puts(&self, transaction: &Transaction) -> Result<(), ApiError> {
+    pub(super) async fn run_background_expiry(
+        &self,
+        transaction: &Transaction,
+        deadline: Instant,
+    ) -> Result<TxnResult, ApiError> {
         for op in &transaction.txn.success {
             if let Op::Put { key, .. } = op {
                 self.leader_of(self.partition_of(key).group).map_err(AttemptError::into_api_error)?;
             }
         }
-        Ok(())
+        let expiry = self.run_expiry(transaction, deadline + OVERTIME);
+        self.with_overtime(&extent(&transaction.txn), deadline, expiry).await
+    }
+
+    /// Lets `work` continue beyond `deadline` while the partitions of `ranges` and the meta group are available.
+    pub(super) async fn with_overtime<T>(
+        &self,
+        ranges: &[(Bytes, Bytes)],
+        deadline: Instant,
+        work: impl Future<Output = Result<T, ApiError>>,
+    ) -> Result<T, ApiError> {
+        let mut work = std::pin::pin!(work);
+        if let Ok(result) = timeout_at(deadline, work.as_mut()).await {
+            return result;
+        }
+        let groups = Vec::from_iter(self.partitions_of(ranges).into_iter().map(|it| it.group).chain([META_GROUP]));
+        let result = self.unless(|| groups.iter().any(|group| self.is_down(*group)), work).await;
+        result.unwrap_or_else(|| Err(ApiError::new(ErrorCode::NoQuorum, "an expiry needs a group that is unavailable")))
     }
 
     pub(super) async fn run_expiry(&self, transaction: &Transaction, deadline: Instant) -> Result<TxnResult, ApiError> {

@@ -134,7 +134,7 @@ impl Router {
     }
 
     /// Runs `work` until a view meets `condition`.
-    async fn unless<T>(&self, condition: impl Fn() -> bool, work: impl Future<Output = T>) -> Option<T> {
+    pub(super) async fn unless<T>(&self, condition: impl Fn() -> bool, work: impl Future<Output = T>) -> Option<T> {
         let (mut views, mut work) = (self.calls.watch_view(), std::pin::pin!(work));
         while !condition() {
             tokio::select! {

@@ -5,6 +5,7 @@
 
 mod plan;
 
+use super::expiry_across::OVERTIME;
 use super::leases::leases_of;
 use super::{PartitionRef, Router, as_read_error, unexpected_response};
 use crate::auth::ReadConsistency;
@@ -22,11 +23,13 @@ use tokio::time::Instant;
 /// The end of a range that lies in the first partition, wherever the boundaries are. It contains no key.
 const LOWEST_KEY: &[u8] = &[0];
 
-/// What to do if an `on_expiry` put writes to a partition without a leader.
+/// On whose behalf leases are ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum WithoutLeader {
-    Wait,
-    Fail,
+enum Runner {
+    /// A request, which waits for any partition until its deadline.
+    Request,
+    /// The leader of the first partition, which has other leases to end too.
+    Leader,
 }
 
 /// Returns the leases that may have keys in a partition.
@@ -90,19 +93,19 @@ impl Router {
     }
 
     /// Ends leases that are closed for the same reason, in ascending order. PART-9: it does not wait for the partitions
-    /// that only their `on_expiry` puts need.
+    /// that only their `on_expiry` puts need. After `deadline`, it stops at the first transaction that succeeds.
     pub(crate) async fn complete_ends(
         &self,
         leases: &[SharedLease],
         ending: &Ending,
         deadline: Instant,
     ) -> Result<(), ApiError> {
-        self.end_leases(leases, ending, WithoutLeader::Fail, deadline).await.map(drop)
+        self.end_leases(leases, ending, Runner::Leader, deadline).await.map(drop)
     }
 
     async fn end_lease(&self, lease: SharedLease, deadline: Instant) -> Result<Revision, ApiError> {
         let (id, ending) = (lease.id, lease.ending.clone().unwrap_or(Ending::Expired));
-        let ended_at = Box::pin(self.end_leases(&[lease], &ending, WithoutLeader::Wait, deadline)).await;
+        let ended_at = Box::pin(self.end_leases(&[lease], &ending, Runner::Request, deadline)).await;
         ended_at.map_err(|error| waits_for_partition(id, error))
     }
 
@@ -111,23 +114,23 @@ impl Router {
         &self,
         leases: &[SharedLease],
         ending: &Ending,
-        without_leader: WithoutLeader,
+        runner: Runner,
         deadline: Instant,
     ) -> Result<Revision, ApiError> {
         let (mut open, mut count) = (Vec::from_iter(leases), leases.len());
         let mut ended = BTreeMap::new();
-        while !open.is_empty() {
+        'leases: while !open.is_empty() {
             let attempted = &open[..count.clamp(1, open.len())];
             // LEASE-8: the leases are closed everywhere before the first of their keys is deleted.
-            let keys = self.close_leases(attempted, deadline).await?;
+            let keys = self.close_leases(attempted, runner, deadline).await?;
             ended.extend(keys.ended.iter().copied());
             let ids = Vec::from_iter(attempted.iter().map(|lease| lease.id));
             let transactions = plan::plan(&ids, keys, ending, |key| self.partition_of(key).group);
             for transaction in transactions {
-                if without_leader == WithoutLeader::Fail {
-                    self.check_leaders_of_puts(&transaction)?;
-                }
-                let result = self.run_expiry(&transaction, deadline).await?;
+                let result = match runner {
+                    Runner::Request => self.run_expiry(&transaction, deadline).await?,
+                    Runner::Leader => self.run_background_expiry(&transaction, deadline).await?,
+                };
                 if !result.succeeded {
                     // A key with a put has left its lease, or another node was faster. A smaller batch is less exposed.
                     count = ids.len() / 2;
@@ -135,6 +138,9 @@ impl Router {
                 }
                 count = 2 * transaction.ends_leases.len();
                 ended.extend(transaction.ends_leases.iter().map(|id| (*id, result.revision)));
+                if runner == Runner::Leader && Instant::now() >= deadline {
+                    break 'leases;
+                }
             }
             open.retain(|lease| !ended.contains_key(&lease.id));
         }
@@ -142,22 +148,33 @@ impl Router {
     }
 
     /// Closes leases in all partitions that may have their keys, and returns those keys.
-    async fn close_leases(&self, leases: &[&SharedLease], deadline: Instant) -> Result<ClosedKeys, ApiError> {
+    async fn close_leases(
+        &self,
+        leases: &[&SharedLease],
+        runner: Runner,
+        deadline: Instant,
+    ) -> Result<ClosedKeys, ApiError> {
         let mut ranges = Vec::new();
         for lease in leases {
             ranges.push((Bytes::new(), lease.first_end.clone()));
             ranges.extend_from_slice(&lease.adopters);
         }
         let ranges = Filter::new(ranges, None);
+        let until = if runner == Runner::Leader { deadline + OVERTIME } else { deadline };
         let close = |partition: PartitionRef| async move {
             let step = LeaseStep::Close { leases: adopted_by(&partition, leases) };
-            match self.lease_step(&partition, step, deadline).await?.results.pop() {
+            match self.lease_step(&partition, step, until).await?.results.pop() {
                 Some(OpResult::LeasesClosed(keys)) => Ok(*keys),
                 _ => Err(unexpected_response()),
             }
         };
+        let closing = Box::pin(self.for_each_partition(ranges.ranges(), until, close));
+        let lists = match runner {
+            Runner::Request => closing.await?,
+            Runner::Leader => self.with_overtime(ranges.ranges(), deadline, closing).await?,
+        };
         let mut all = ClosedKeys::default();
-        for keys in self.for_each_partition(ranges.ranges(), deadline, close).await? {
+        for keys in lists {
             all.items.extend(keys.items);
             all.unlisted_from = all.unlisted_from.into_iter().chain(keys.unlisted_from).min();
             all.ended.extend(keys.ended);
@@ -171,9 +188,35 @@ mod tests {
     use super::*;
     use crate::daemons::tests::later;
     use crate::router::tests::{TestNode, split_view};
-    use mareedb_ipc::wire::FIRST_DATA_GROUP;
     use mareedb_ipc::wire::gateway::FromConsensus;
+    use mareedb_ipc::wire::stable::command::{Command, Outcome, TxnResult};
     use mareedb_ipc::wire::stable::local_query::LocalQueryResponse;
+    use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId, ReplicaId, decode};
+
+    fn closed_lease() -> SharedLease {
+        SharedLease { id: 7, first_end: "m".into(), adopters: Vec::new(), ending: Some(Ending::Expired) }
+    }
+
+    #[tokio::test]
+    async fn lease_2_a_slow_end_outlasts_its_deadline_only_while_its_partitions_are_available() {
+        let (mut node, mut view) = (TestNode::new(Default::default()), split_view());
+        view.groups.iter_mut().for_each(|group| group.replicas = vec![(ReplicaId(1), NodeId(1), true)]);
+        node.consensus_sends(&FromConsensus::View(Box::new(view.clone())));
+        let (router, leases) = (node.router.clone(), [closed_lease()]);
+        let past = Instant::now() - std::time::Duration::from_secs(1);
+        let mut ending = Box::pin(router.complete_ends(&leases, &Ending::Expired, past));
+        let (call, _) = node.first_proposal(ending.as_mut()).await;
+        let results = vec![OpResult::LeasesClosed(Box::default())];
+        let closed = Outcome::Done(TxnResult { succeeded: true, revision: Revision(1), results });
+        node.respond_to_proposal(call, Ok(&closed));
+        let (_, command) = node.next_proposal(ending.as_mut()).await;
+        assert!(matches!(decode::<Command>(&command).unwrap(), Command::Hold(_)));
+
+        view.groups[0].leader = None;
+        node.consensus_sends(&FromConsensus::View(Box::new(view)));
+        let result = tokio::time::timeout(OVERTIME / 2, ending).await.expect("PART-9");
+        assert!(result.is_err());
+    }
 
     #[tokio::test]
     async fn a_revocation_that_another_node_has_completed_returns_the_revision_of_the_end() {

@@ -138,6 +138,7 @@ pub struct Router {
     is_native_filled: std::sync::atomic::AtomicBool,
     tickets: tickets::Tickets,
     retry_queues: two_phase::RetryQueues,
+    lease_turns: lease_ends::Turns,
     pub(crate) checked_leases: crate::auth::CheckedLeases,
 }
 
@@ -229,6 +230,7 @@ impl Router {
             is_native_filled: false.into(),
             tickets: tickets::Tickets::default(),
             retry_queues: two_phase::RetryQueues::default(),
+            lease_turns: lease_ends::Turns::default(),
             checked_leases: crate::auth::CheckedLeases::default(),
             config,
             metrics: crate::telemetry::metrics::Metrics::default(),

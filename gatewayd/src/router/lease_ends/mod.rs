@@ -4,13 +4,17 @@
 //! reports that the lease is gone (LEASE-8).
 
 mod plan;
+mod turns;
+
+pub(super) use turns::Turns;
 
 use super::expiry_across::OVERTIME;
 use super::leases::leases_of;
-use super::{PartitionRef, Router, as_read_error, unexpected_response};
+use super::outage::LeaderWait;
+use super::{AttemptError, PartitionRef, Router, as_read_error, unexpected_response};
 use crate::auth::ReadConsistency;
 use bytes::Bytes;
-use mareedb_api::ApiError;
+use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Op, OpResult, Txn};
 use mareedb_ipc::wire::stable::local_query::{Filter, LocalQueryKind};
@@ -18,7 +22,7 @@ use mareedb_ipc::wire::stable::shared_lease::{ClosedKeys, Ending, LeaseStep, Sha
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_planted::planted;
 use std::collections::BTreeMap;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// The end of a range that lies in the first partition, wherever the boundaries are. It contains no key.
 const LOWEST_KEY: &[u8] = &[0];
@@ -67,9 +71,41 @@ impl Router {
         }
         let query = LocalQueryKind::SharedLease { id };
         match self.shared_leases(query, ReadConsistency::Linearizable, deadline).await?.pop() {
-            Some(lease) if lease.ending.is_some() => self.end_lease(lease, deadline).await.map(drop),
+            Some(lease) if lease.ending.is_some() => self.end_lease_in_turn(lease, deadline).await,
             _ => Ok(()),
         }
+    }
+
+    /// Ends a closed lease, or waits while another request on this node does so.
+    async fn end_lease_in_turn(&self, lease: SharedLease, deadline: Instant) -> Result<(), ApiError> {
+        loop {
+            let mut other = match self.lease_turns.take(lease.id) {
+                Ok(turn) => return self.end_lease(lease, deadline).await.map(|_| turn.complete()),
+                Err(other) => other,
+            };
+            let _place = self.wait_for_any_leader().map_err(|error| waits_for_partition(lease.id, error))?;
+            let Ok(ended) = timeout_at(deadline, other.changed()).await else {
+                let error = ApiError::new(ErrorCode::NoQuorum, "its end did not complete in time");
+                return Err(waits_for_partition(lease.id, error));
+            };
+            if ended.is_ok() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// PART-9: the end of a lease may need any group, so a request that waits for it counts as waiting for one that has
+    /// no leader. Fails if too many do.
+    fn wait_for_any_leader(&self) -> Result<LeaderWait<'_>, ApiError> {
+        let wait = LeaderWait::new(self);
+        if let Some(view) = self.view()
+            && let Some(group) = view.groups.iter().find(|group| group.leader.is_none() && !group.id.is_etcd())
+            && let Err(failure) = self.leader_of(group.id)
+            && let AttemptError::Final(error) = wait.limit(group.id, failure)
+        {
+            return Err(error);
+        }
+        Ok(wait)
     }
 
     /// Completes the end of a lease that a revocation has closed at `closed_at`, and returns the revision of that end.
@@ -216,6 +252,21 @@ mod tests {
         node.consensus_sends(&FromConsensus::View(Box::new(view)));
         let result = tokio::time::timeout(OVERTIME / 2, ending).await.expect("PART-9");
         assert!(result.is_err());
+    }
+
+    #[tokio::test]
+    async fn one_request_ends_a_lease_for_all_and_another_takes_over_if_it_fails() {
+        let mut node = TestNode::new(Default::default());
+        node.consensus_sends(&FromConsensus::View(Box::new(split_view())));
+        let (router, mut closes) = (node.router.clone(), 0);
+        let requests = futures::future::join_all((0..8).map(|_| router.end_lease_in_turn(closed_lease(), later())));
+        let close = |_, _| {
+            closes += 1;
+            let keys = ClosedKeys { ended: vec![(7, Revision(9))], ..ClosedKeys::default() };
+            if closes == 1 { Err(Outcome::Restoring) } else { Ok(OpResult::LeasesClosed(Box::new(keys))) }
+        };
+        let results = node.serve(requests, |_, query| panic!("{query:?}"), close).await;
+        assert_eq!((closes, results.iter().filter(|result| result.is_ok()).count()), (2, 7));
     }
 
     #[tokio::test]

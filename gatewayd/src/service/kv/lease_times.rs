@@ -16,6 +16,9 @@ use tokio::time::{Instant, timeout_at};
 const REMOTE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The time that this node's own replica gets.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of leases that a page reads for each item that the previous one has served. Reading them costs less than
+/// a further query.
+const LEASES_PER_ITEM: u64 = 64;
 
 fn lacks_time(item: &v1::Item) -> bool {
     item.lease != 0 && item.expires_unix_ms == 0
@@ -54,7 +57,9 @@ impl KvService {
             Freshness::Linearizable => ReadConsistency::Linearizable,
             Freshness::AtMost(_) | Freshness::Stale => ReadConsistency::Local,
         };
-        let (mut done, mut limit) = (0, 1);
+        let (mut done, mut limit, now) = (0, 1, Instant::now());
+        // Half of the remaining time is left for the response, however many pages are needed.
+        let deadline = now + deadline.saturating_duration_since(now) / 2;
         while done < items.len() {
             // Boxed, because most reads do not get here.
             let page = Box::pin(self.read_leases(items[done].lease, limit, fresh, deadline)).await;
@@ -72,12 +77,10 @@ impl KvService {
                 }
             }
             // The pages grow only while the wanted leases lie close together.
-            limit = self.router.page_items(2 * (end - done) as u64);
+            limit = self.router.page_items(LEASES_PER_ITEM * (end - done) as u64);
             done = end;
-            if self.router.has_local_replica(FIRST_DATA_GROUP) {
-                // That replica has just caught up.
-                fresh = ReadConsistency::Local;
-            }
+            // The replica that has responded has just caught up.
+            fresh = ReadConsistency::Local;
         }
     }
 
@@ -95,7 +98,7 @@ impl KvService {
         if !is_local && self.router.is_down(FIRST_DATA_GROUP) {
             return None;
         }
-        // Half of the remaining time is left for the response.
+        // Half of the remaining time is left for the local replica.
         let (now, timeout) = (Instant::now(), if is_local { LOCAL_TIMEOUT } else { REMOTE_TIMEOUT });
         let until = now + timeout.min(deadline.saturating_duration_since(now) / 2);
         timeout_at(until, self.router.leases_from(from, limit, fresh, until)).await.ok()?.ok()
@@ -135,5 +138,24 @@ mod tests {
             assert_eq!(items.map(|item| item.expires_unix_ms), [0, 900, 200, 0, 200, 0, 0]);
             assert_eq!(indexes[0], u64::from(has_leader), "only a leader gives a read index");
         }
+    }
+
+    #[tokio::test]
+    async fn the_times_of_scattered_leases_take_few_queries() {
+        let (mut node, mut view) = (TestNode::new(Default::default()), split_view());
+        view.groups.iter_mut().for_each(|group| group.replicas = vec![(ReplicaId(1), NodeId(1), true)]);
+        node.consensus_sends(&FromConsensus::View(Box::new(view)));
+        let leased = |number: u64| v1::Item { key: "x".into(), lease: 10 * number, ..Default::default() };
+        let (services, mut items, mut queries) = (node.services.clone(), Vec::from_iter((1..=100).map(leased)), 0);
+        let filling = services.kv.fill_lease_times(items.iter_mut().collect(), Freshness::Stale, later());
+        let served = node.serve_queries(filling, |_, query| {
+            let LocalQueryKind::Leases { from, limit } = query.kind else { panic!("{query:?}") };
+            queries += 1;
+            let status = |id| LeaseStatus { id, ttl_ms: 1, unix_ms: id, by: String::new() };
+            Ok(LocalQueryResponse::Leases((from..=1_000).take(limit as usize).map(status).collect()))
+        });
+        served.await;
+        assert!(items.iter().all(|item| item.expires_unix_ms == item.lease));
+        assert!(queries <= 4, "{queries}");
     }
 }

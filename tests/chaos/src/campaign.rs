@@ -58,7 +58,8 @@ pub struct Args {
     /// Form each cluster with this release, and upgrade it during its first round.
     #[arg(long, value_name = "VERSION")]
     pub upgrade_from: Option<Release>,
-    /// Number of gateway workers and storage shards on each node. With 0, two nodes have four and the others one.
+    /// Number of gateway workers and storage shards on each node. With 0, two nodes have six workers and four
+    /// shards, and the others one of each.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=8))]
     pub threads: u8,
     /// Put the nodes in three zones.

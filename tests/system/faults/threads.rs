@@ -83,10 +83,10 @@ async fn sup_3_gatewayd_is_restarted_if_one_of_its_workers_hangs() {
     let testbed = healthy_three().await;
     let node = &testbed.cluster.nodes[0];
     let (pid, workers) = (node.daemon_pid("gatewayd").unwrap(), workers(node));
-    assert_eq!(workers.len(), 4);
-    await_json(node, "/v1/node", |status| status["daemons"].to_string().contains("worker-3")).await;
+    assert_eq!(workers.len(), 6);
+    await_json(node, "/v1/node", |status| status["daemons"].to_string().contains("worker-5")).await;
     // The next event of the stopped thread is its death.
-    while_stopped(&workers[3..], || assert!(waitpid(workers[3], Some(WaitPidFlag::__WALL)).is_ok()));
+    while_stopped(&workers[5..], || assert!(waitpid(workers[5], Some(WaitPidFlag::__WALL)).is_ok()));
     node.await_restart("gatewayd", pid, TIMEOUT).await.unwrap();
     put_ok(node, "k", b"v").await;
 }

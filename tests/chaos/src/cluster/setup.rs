@@ -37,7 +37,8 @@ pub struct Setup {
     pub protection: Protection,
     /// The release that forms the cluster. The first round then upgrades it to `server`.
     pub upgrades_from: Option<Release>,
-    /// Number of gateway workers and storage shards on each node. With 0, two nodes have four and the others one.
+    /// Number of gateway workers and storage shards on each node. With 0, two nodes have six workers and four
+    /// shards, and the others one of each.
     pub threads: u8,
     /// Whether the nodes are in three zones.
     pub has_zones: bool,

@@ -19,7 +19,7 @@ use mareedb_api::keys::lease_in_name;
 use mareedb_api::rest::Encoding;
 use mareedb_api::{ErrorCode, v1};
 use mareedb_client::{Client, Connection, compare};
-use mareedb_config::bounds::{TTL_MS_MAX, TTL_MS_MIN};
+use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use std::cell::Cell;
 use std::collections::{HashSet, VecDeque};
 use std::ffi::OsString;
@@ -72,10 +72,15 @@ pub struct Import {
 
 /// Rejects entries that are invalid regardless of the cluster's settings.
 fn validate(entry: Entry) -> Result<Entry, (u64, String)> {
+    let on_expiry_bytes =
+        entry.on_expiry.as_ref().map_or(0, |put| put.key.len() + put.value.as_ref().map_or(0, Bytes::len));
     let reason = match entry.ttl_ms.or(remaining_ms(&entry).map(|remaining| remaining.max(TTL_MS_MIN))) {
         _ if entry.key.is_empty() => "the key is empty".into(),
         None if entry.on_expiry.is_some() => "on_expiry requires ttl_ms".into(),
         _ if entry.on_expiry.as_ref().is_some_and(|put| put.key.is_empty()) => "on_expiry.key is empty".into(),
+        _ if on_expiry_bytes > ON_EXPIRY_BYTES_MAX => {
+            format!("on_expiry has {on_expiry_bytes} bytes, but the limit is {ON_EXPIRY_BYTES_MAX}")
+        }
         Some(ms @ ..TTL_MS_MIN) => format!("ttl_ms is {ms}, but must be at least {TTL_MS_MIN}"),
         Some(ms) if ms > TTL_MS_MAX => "the key must expire within ten years".into(),
         _ => return Ok(entry),

@@ -101,3 +101,19 @@ async fn clients_see_all_keys_of_a_replacing_import_or_none() {
     let outdated = db.put("k/0", "lost").if_revision(first.mod_revision).await;
     assert_eq!(outdated.unwrap_err().code(), Some(ErrorCode::PreconditionFailed));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replacing_import_rejects_a_large_on_expiry_before_it_deletes_the_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("keys.jsonl").to_str().unwrap().to_owned();
+    let on_expiry = serde_json::json!({"key": "b", "value": "v".repeat(16 << 10)});
+    let line =
+        serde_json::json!({"key": "a", "value": "", "encoding": "utf8", "ttl_ms": 60_000, "on_expiry": on_expiry});
+    std::fs::write(&file, line.to_string()).unwrap();
+    let (testbed, db) = cluster(1, "").await;
+    db.put("old", "kept").await.unwrap();
+    let node = &testbed.cluster.nodes[0];
+    let text = run(node, &["import", &file, "--space", "native", "--replace", "--yes"], 1);
+    assert!(text.contains("keys.jsonl:1: on_expiry has 16385 bytes"), "{text}");
+    assert_eq!(rest(node, Method::GET, "/v1/kv/old", "").await.body, "kept");
+}

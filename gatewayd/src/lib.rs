@@ -203,8 +203,8 @@ async fn main_loop(
             }
         }
         let awake_us = router.pauses.check();
-        // SUP-3: one hung worker stops the heartbeats, but slow workers need not all be on time at once.
-        let progress_us = workers.slowest_progress_us()?;
+        // SUP-3: one hung worker or key exchange stops the heartbeats, but slow ones need not all be on time at once.
+        let progress_us = workers.slowest_progress_us()?.min(router.peers().tls.oldest_exchange_us());
         let are_on_time = Duration::from_micros(awake_us.saturating_sub(progress_us)) <= PUMP_TICK + TICK;
         if std::mem::replace(&mut last_progress_us, progress_us) != progress_us || are_on_time {
             status_page.heartbeat();

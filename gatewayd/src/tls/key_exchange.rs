@@ -2,44 +2,91 @@
 //!
 //! The threads are created at startup, so that a handshake cannot fail on the limit for threads.
 
+use mareedb_ipc::world::uptime_us;
 use parking_lot::Mutex;
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::oneshot;
 
-type Job = Box<dyn FnOnce() + Send>;
+/// The start time of a thread that is not computing a key exchange.
+const IDLE: u64 = u64::MAX;
+
+/// The argument is where the job records its start time while it computes.
+type Job = Box<dyn FnOnce(&AtomicU64) + Send>;
 
 /// A queue of key exchanges, and the threads that serve it in order.
 #[derive(Default)]
-pub(super) struct KeyExchanges(OnceLock<Sender<Job>>);
+pub(super) struct KeyExchanges {
+    jobs: OnceLock<Sender<Job>>,
+    /// The time at which each thread started its key exchange, or [`IDLE`].
+    started_us: OnceLock<Vec<Arc<AtomicU64>>>,
+}
 
 impl KeyExchanges {
     pub(super) fn start(&self, name: &str, threads: u32) -> io::Result<()> {
         let (sender, jobs) = channel::<Job>();
         let jobs = Arc::new(Mutex::new(jobs));
-        for _ in 0..threads {
-            let jobs = jobs.clone();
+        for started_us in self.started_us.get_or_init(|| (0..threads).map(|_| Arc::new(AtomicU64::new(IDLE))).collect())
+        {
+            let (jobs, started_us) = (jobs.clone(), started_us.clone());
             let next = move || jobs.lock().recv().ok();
-            std::thread::Builder::new().name(name.into()).spawn(|| std::iter::from_fn(next).for_each(|job| job()))?;
+            let serve = move || std::iter::from_fn(next).for_each(|job| job(&started_us));
+            std::thread::Builder::new().name(name.into()).spawn(serve)?;
         }
-        self.0.get_or_init(|| sender);
+        self.jobs.get_or_init(|| sender);
         Ok(())
+    }
+
+    /// Returns the start time of the oldest key exchange that is being computed, or `u64::MAX` if there is none.
+    pub(super) fn oldest_start_us(&self) -> u64 {
+        self.started_us.get().into_iter().flatten().map(|time| time.load(Ordering::Relaxed)).min().unwrap_or(IDLE)
     }
 
     /// Runs `work` in its turn, unless the caller has given up by then.
     pub(super) async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-        let Some(jobs) = self.0.get() else {
+        let Some(jobs) = self.jobs.get() else {
             return Ok(work());
         };
         let (sender, result) = oneshot::channel();
-        let job = move || {
+        let job = move |started_us: &AtomicU64| {
             if !sender.is_closed() {
-                let _ = sender.send(work());
+                started_us.store(uptime_us(), Ordering::Relaxed);
+                let result = work();
+                started_us.store(IDLE, Ordering::Relaxed);
+                let _ = sender.send(result);
             }
         };
         // If the threads are gone, this drops the job, which fails the wait.
         let _ = jobs.send(Box::new(job));
         result.await.map_err(io::Error::other)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// SUP-3
+    #[tokio::test]
+    async fn a_hung_key_exchange_is_reported_although_other_threads_make_progress() {
+        let exchanges = KeyExchanges::default();
+        exchanges.start("tls-test", 2).unwrap();
+        let ((start, started), (release, released)) = (oneshot::channel(), channel::<()>());
+        let hung = exchanges.run(move || {
+            start.send(()).unwrap();
+            released.recv().unwrap_err();
+        });
+        let others = async {
+            started.await.unwrap();
+            let since_us = exchanges.oldest_start_us();
+            assert!(since_us <= uptime_us());
+            exchanges.run(|| ()).await.unwrap();
+            assert_eq!(exchanges.oldest_start_us(), since_us);
+            drop(release);
+        };
+        tokio::join!(hung, others).0.unwrap();
+        assert_eq!(exchanges.oldest_start_us(), IDLE);
     }
 }

@@ -126,6 +126,11 @@ impl Tls {
         self.node_exchanges.start("tls-nodes", 1)
     }
 
+    /// Returns the start time of the oldest key exchange that is being computed, or `u64::MAX` if there is none.
+    pub(crate) fn oldest_exchange_us(&self) -> u64 {
+        self.client_exchanges.oldest_start_us().min(self.node_exchanges.oldest_start_us())
+    }
+
     /// Sets the TLS mode and the cluster name.
     pub(crate) fn configure(&self, config: &Config) {
         self.state.send_modify(|state| {

@@ -16,8 +16,9 @@ const BREAKS_ATOMICITY: [Fault; 6] = [
     Fault::StampBeforeFinish,
 ];
 
-/// The faults in those transactions that need a staged hazard.
-const NEEDS_HAZARD: [Fault; 11] = [
+/// The faults that need a staged hazard.
+const NEEDS_HAZARD: [Fault; 12] = [
+    Fault::FloorIgnored,
     Fault::RetryIgnoresHold,
     Fault::DeadlineIgnored,
     Fault::HoldNeverExpires,
@@ -142,7 +143,6 @@ pub fn requires_partitions(fault: Fault) -> bool {
             | Fault::ForeignKeysWritten
             | Fault::SplitUnfrozen
             | Fault::TicketCached
-            | Fault::FloorIgnored
             | Fault::SplitEndsEarly
             | Fault::KeysNotInherited
             | Fault::DropsUnconfirmed
@@ -153,7 +153,7 @@ pub fn requires_partitions(fault: Fault) -> bool {
     )
 }
 
-/// Returns whether a planted fault is in the code of transactions across partitions.
+/// Returns whether a planted fault needs a run that concentrates on transactions across partitions.
 pub fn requires_transactions(fault: Fault) -> bool {
     BREAKS_ATOMICITY.contains(&fault) || NEEDS_HAZARD.contains(&fault)
 }

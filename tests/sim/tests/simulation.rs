@@ -5,9 +5,8 @@ use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 /// The planted faults that need a long simulated run. They are checked by `./test --long`.
-const SLOW_FAULTS: [&str; 15] = [
+const SLOW_FAULTS: [&str; 14] = [
     "DropsUnconfirmed",
-    "FloorIgnored",
     "ForeignKeysRead",
     "ForeignKeysWritten",
     "GapsKept",

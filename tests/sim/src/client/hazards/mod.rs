@@ -29,6 +29,7 @@ const QUIET_MS: u64 = 170;
 pub async fn stage_hazards(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64) {
     let mut stage = Stage::new(Client::new(cluster, clients.clone(), seed, STAGER));
     if stage.prepare().await.is_some() {
+        Box::pin(read_before_delayed_write(&mut stage)).await;
         Box::pin(read_and_repeat_finish(&mut stage)).await;
         Box::pin(retry_before_commit(&mut stage)).await;
         Box::pin(give_up_during_commit(&mut stage)).await;
@@ -39,6 +40,32 @@ pub async fn stage_hazards(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64
         Box::pin(split_during_and_before_hold(&mut stage)).await;
     }
     clients.are_hazards_staged.set(true);
+}
+
+/// PART-10: a write's ticket is delayed until a reader has closed a later one.
+async fn read_before_delayed_write(stage: &mut Stage) -> Option<()> {
+    let (cluster, group) = (stage.client.cluster.clone(), stage.group_of(LAST));
+    let (link, step_ms) = ((stage.leader(META_GROUP)?, stage.leader(group)?), stage.client.step_ns() / 1_000_000 + 10);
+    // This opens the session.
+    stage.put().await?;
+    let (put, mut issuer, mut reader) = (stage.put(), stage.sender_to(META_GROUP), stage.sender_to(group));
+    cluster.cut(vec![link]);
+    let read = async {
+        sleep_ms(step_ms).await;
+        let mut found = None;
+        if let Ok(ticket) = issuer.take_ticket().await {
+            found = reader.read(&get(LAST, Some(ticket.0))).await.ok().map(|items| (ticket, items));
+        }
+        let delayed = cluster.network.borrow_mut().heal(vec![link]);
+        cluster.send_held(delayed);
+        found
+    };
+    let (ticket, before) = join(put, read).await.1?;
+    let after = reader.read(&get(LAST, Some(ticket.0))).await.ok()?;
+    if after != before {
+        stage.report("PART-10", format!("{LAST} has changed at the closed revision {ticket}"));
+    }
+    Some(())
 }
 
 /// TXN-6, TXN-9: the keys are read before their partitions know the decision. TXN-4: a `Finish` is then logged again

@@ -229,6 +229,14 @@ impl Raft {
         Members(self.inner.metrics().borrow_watched().membership_config.clone())
     }
 
+    /// Waits until this replica is listed as a voter, and returns `false` if it stops first. [`Raft::members`] is empty
+    /// until openraft's core has run for the first time.
+    pub async fn wait_until_voter(&self) -> bool {
+        let wait = self.inner.wait(None);
+        let listed = wait.metrics(|now| now.membership_config.voter_ids().any(|id| id == self.own.0), "a vote");
+        listed.await.is_ok()
+    }
+
     /// Returns the leader and term. This is cheaper than [`Raft::status`].
     pub fn leadership(&self) -> Leadership {
         let metrics = self.inner.metrics();

@@ -4,6 +4,7 @@
 pub mod append_stream;
 pub mod election_cause;
 pub mod fast_election;
+mod first_election;
 pub mod leader_hint;
 pub mod proposals;
 pub mod read_index;
@@ -352,21 +353,6 @@ impl Replica {
                 Ok(Ok(term)) => me.0.reads.add_in_term(call, term),
                 Ok(Err(error)) => me.0.reads.reject(call, error),
                 Err(_) => me.0.reads.reject(call, ConsensusError::NoQuorum),
-            }
-        });
-    }
-
-    /// Campaigns in a new group as soon as a majority has started, so that its keys are not unavailable for an election
-    /// timeout.
-    pub fn campaign_first(&self) {
-        let me = self.clone();
-        self.thread().spawn(async move {
-            let is_first = read_index::are_voters_new(me.raft().clone(), me.route(), me.rpc().clone()).await;
-            if is_first
-                && me.raft().leadership().term == 0
-                && let Err(error) = me.raft().campaign().await
-            {
-                tracing::warn!(%error, "failed to start an election");
             }
         });
     }

@@ -77,9 +77,13 @@ impl Reads {
     }
 }
 
-/// Returns whether a majority of a group's voters responds within an election timeout, and none of them has voted yet.
-pub async fn are_voters_new(raft: Raft, route: Route, rpc: Arc<PeerRpc>) -> bool {
-    Voters::new(raft, route, rpc).confirm_leadership(0).await.is_ok()
+/// Returns whether a majority of a group's voters has not voted yet, or `None` if no majority responds within an
+/// election timeout.
+pub(super) async fn are_voters_new(raft: Raft, route: Route, rpc: Arc<PeerRpc>) -> Option<bool> {
+    match Voters::new(raft, route, rpc).confirm_leadership(0).await {
+        Err(ConsensusError::NoQuorum) => None,
+        result => Some(result.is_ok()),
+    }
 }
 
 /// Queries the voters of a group.

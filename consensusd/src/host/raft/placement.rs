@@ -199,7 +199,7 @@ impl PlacementHandler<'_> {
                 Ok(started) => {
                     let replica = Replica::new(started, replies, clock, pacer, me, rules);
                     if campaigns {
-                        replica.campaign_first();
+                        replica.thread().spawn(replica.clone().campaign_first());
                     }
                     RaftEvent::ReplicaStarted(replica)
                 }

@@ -147,6 +147,12 @@ impl<'a> Batch<'a> {
 
     /// Moves the changes that are never read out of the batch. From now on, that includes all removals.
     pub(super) fn spill(&mut self) -> Result<(), StoreError> {
+        if self.spilled.is_none() {
+            // A large version that the batch has both written and superseded is in no value file yet. Spilling would
+            // buffer it for the next one, where it would stay after each attempt that finds the disk full.
+            let is_large = |(_, value): &mut Change| value.as_ref().is_some_and(|value| value.len() >= large_bytes());
+            self.changes.extend(self.history.extract_if(.., is_large));
+        }
         self.history.extend(self.change_list.take_pairs());
         self.spilled.get_or_insert_with(|| LargeBatch::new(&self.base)).add(std::mem::take(&mut self.history))
     }

@@ -325,6 +325,26 @@ fn a_larger_bulk_delete_has_no_effect_until_there_is_disk_space() {
     assert_eq!((space.count(2), space.count(3)), (Some(600), Some(0)));
 }
 
+#[test]
+fn an_attempt_to_copy_values_to_a_full_disk_leaves_nothing_behind() {
+    let mut space = Space::at_level(SCALE_LEVEL);
+    space.steps((1..4).map(|key| put_bytes(key, 100, 0))).unwrap();
+    let (replica, first) = (space.store.replica(ETCD_GROUP).unwrap(), space.index);
+    replica.flush().unwrap();
+    let (before, full) = (replica.disk_bytes(), crate::io::injected::FreeBytes::set(0));
+    let copies = (1..4).map(|key| Step::Put { key: name(key), value: None, lease: Some(0), previous: false });
+    let ops = [op([put_bytes(0, 70_000, 0)]), op([put_bytes(0, 1, 0)]), op(copies)];
+    let entry = |(index, op): (u64, &Op)| entry_after(index, 1_000, 0, &write(index, first, None, op.clone().into()));
+    let entries: Vec<_> = (first..).zip(&ops).map(entry).collect();
+    assert!(space.store.apply(ETCD_GROUP, &entries, first).unwrap_err().is_disk_full());
+    drop(full);
+    replica.flush().unwrap();
+    assert!(replica.disk_bytes() < before + 70_000, "the failed attempt has left a value in the buffer");
+    space.run_together(&ops);
+    let superseded = space.scan(scan(span(0, 1), 3, 1, false)).unwrap();
+    assert_eq!((space.revision(), superseded.page.items[0].value.len()), (5, 70_000));
+}
+
 /// ETCD-16
 #[test]
 fn a_lease_outlasts_a_lack_of_disk_space_while_others_end() {

@@ -460,7 +460,9 @@ impl<'a> Batch<'a> {
         if matches!(&to, Bound::Excluded(to) if *to <= from) {
             return Ok(());
         }
-        let mut pending = self.changes.range((Bound::Included(from.clone()), to.clone())).peekable();
+        let pending = self.changes.range((Bound::Included(from.clone()), to.clone()));
+        // SUP-4: a wide transaction can scan its own writes for minutes without reading the tree.
+        let mut pending = pending.inspect(|_| crate::hangs::progress()).peekable();
         let base_pairs: Box<dyn Iterator<Item = Result<Pair, StoreError>> + '_> = if from.first() == Some(&b'd') {
             Box::new(self.base.current_range(from, to))
         } else {

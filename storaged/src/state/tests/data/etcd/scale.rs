@@ -492,3 +492,11 @@ fn puts_that_keep_their_values_have_the_same_effect_as_ordinary_ones() {
         }
     }
 }
+
+/// SUP-4
+#[test]
+fn a_transaction_that_scans_its_own_writes_reports_progress() {
+    let mut space = Space::at_level(SCALE_LEVEL);
+    let steps = (0..90).map(|key| put_bytes(key, 1, 0)).chain(std::iter::repeat_n(range(all()), 90));
+    assert!(crate::hangs::steps_of(|| assert_eq!(space.steps(steps), Ok(2))) >= 90 * 90);
+}

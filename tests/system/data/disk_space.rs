@@ -132,3 +132,36 @@ async fn an_etcd_delete_whose_history_would_not_fit_is_rejected() {
     assert!(error.message().contains("too little disk space"), "{error}");
     assert_eq!(client.kv().delete_range(below("001")).await.unwrap().into_inner().deleted, 100);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wide_transaction_whose_history_would_not_fit_is_rejected() {
+    use pb::request_op::Request;
+    let dir = tempfile::tempdir().unwrap();
+    let Some((disk, testbed)) = node_on_small_disk(dir.path(), u64::MAX / 2, true).await else { return };
+    let client = EtcdClient::new(testbed.cluster.nodes[0].etcd());
+    let op = |request| pb::RequestOp { request: Some(request) };
+    let txn = |ops: &[pb::RequestOp]| pb::TxnRequest { success: ops.to_vec(), ..Default::default() };
+    let put = |number: u64| {
+        // The values must not compress, so that they fill the tables.
+        let word = |at: u64| (number * 500 + at).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes();
+        let (key, value) = (number.to_string().into(), Vec::from_iter((0..500).flat_map(word)).into());
+        op(Request::RequestPut(pb::PutRequest { key, value, ..Default::default() }))
+    };
+    for first in (0..12_000).step_by(100) {
+        client.kv().txn(txn(&Vec::from_iter((first..first + 100).map(put)))).await.unwrap();
+    }
+    disk.fill(64 * MIB).unwrap();
+    // The deletes are in the branch that is not taken, so they can be sent until the node has noticed its disk.
+    let deletes = |keys: u64| {
+        let delete = |number: u64| pb::DeleteRangeRequest { key: number.to_string().into(), ..Default::default() };
+        let mut failure = Vec::from_iter((0..keys).map(|number| op(Request::RequestDeleteRange(delete(number)))));
+        while failure.len() > 28 {
+            failure = failure.chunks(28).map(|ops| op(Request::RequestTxn(txn(ops)))).collect();
+        }
+        pb::TxnRequest { failure, ..Default::default() }
+    };
+    let rejection = async || client.kv().txn(deletes(12_000)).await.err().ok_or("it was accepted".to_owned());
+    let error = poll_until(rejection).await;
+    assert!(error.message().contains("too little disk space"), "{error}");
+    client.kv().txn(deletes(1_000)).await.unwrap();
+}

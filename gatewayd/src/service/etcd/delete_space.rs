@@ -1,5 +1,5 @@
-//! Rejects a large delete whose history would not fit on the disks, and likewise puts that copy too many stored values.
-//! Once such a write is committed, a replica can only wait for space.
+//! Rejects a large delete whose history would not fit on the disks, and likewise a transaction that copies too many
+//! stored values. Once such a write is committed, a replica can only wait for space.
 
 use super::{EtcdError, EtcdService};
 use crate::auth::{Caller, ReadConsistency, Requirement};
@@ -10,6 +10,8 @@ use mareedb_ipc::wire::stable::etcd::{PageQuery, ScanQuery, Span, Step, history_
 use tokio::time::Instant;
 
 const PAGE_BYTES: u32 = 64 << 10;
+/// The number of named keys that are measured in one query.
+const PAGE_KEYS: usize = 512;
 
 /// Returns the error for a delete or a revocation whose history would not fit.
 pub(super) fn no_space() -> EtcdError {
@@ -34,8 +36,44 @@ pub(super) fn copied_keys(steps: &[Step]) -> impl Iterator<Item = &Bytes> {
     })
 }
 
+/// Returns the single keys that the steps may put or delete. Their old versions are copied into the history.
+fn replaced_keys(steps: &[Step]) -> impl Iterator<Item = &Bytes> {
+    steps.iter().filter_map(|step| match step {
+        Step::Delete { span, .. } => span.single_key(),
+        _ => step.written_key(),
+    })
+}
+
 impl EtcdService {
-    /// Measures the copied values if disk space is scarce.
+    /// Sums `size` over the keys that exist, given each key and the length of its value. Only format level 5 can read
+    /// more than one key per page.
+    async fn measure_keys(
+        &self,
+        keys: Vec<Bytes>,
+        page_keys: usize,
+        size: fn(&[u8], u64) -> u64,
+        deadline: Instant,
+    ) -> Result<u64, EtcdError> {
+        let (mut pages, mut bytes) = (Vec::from_iter(keys.chunks(page_keys)), 0);
+        while let Some(keys) = pages.pop() {
+            let (span, named) = match keys {
+                [key] => (Span::new(key.clone(), Bytes::new()), Vec::new()),
+                _ => (Span { start: Bytes::new(), end: Bytes::new() }, keys.to_vec()),
+            };
+            let page = PageQuery { span, revision: None, limit: keys.len() as u64, keys_only: true, counts: false };
+            let query = ScanQuery { page, keys: named, bytes_max: u32::MAX, is_continued: false };
+            let found = self.router.scan_etcd(&query, ReadFrom::Index(0), deadline).await??;
+            if found.page.next.is_some() && keys.len() > 1 {
+                pages.extend(keys.chunks(keys.len().div_ceil(2)));
+                continue;
+            }
+            let items = found.page.items.iter().zip(found.value_bytes);
+            bytes += items.map(|(item, value)| size(&item.key, value.into())).sum::<u64>();
+        }
+        Ok(bytes)
+    }
+
+    /// Measures the copied values if disk space is scarce. In a wide transaction, that includes the history.
     pub(super) async fn check_copy_space(
         &self,
         caller: &Caller,
@@ -43,23 +81,22 @@ impl EtcdService {
         steps: &[Step],
         deadline: Instant,
     ) -> Result<(), EtcdError> {
-        let Some(mut available) = self.router.disk_space.copied_bytes_max() else { return Ok(()) };
+        let Some(available) = self.router.disk_space.copied_bytes_max() else { return Ok(()) };
         self.router
             .allow(caller, operation, Requirement::EtcdSteps(steps), ReadConsistency::Linearizable, deadline)
             .await?;
         let _slot = self.admit(Kind::Other, deadline).await?;
-        let keys: Vec<Bytes> = copied_keys(steps).cloned().collect();
-        for key in keys {
-            let span = Span::new(key, Bytes::new());
-            let page = PageQuery { span, revision: None, limit: 1, keys_only: true, counts: false };
-            let query = ScanQuery { page, keys: Vec::new(), bytes_max: u32::MAX, is_continued: false };
-            let found = self.router.scan_etcd(&query, ReadFrom::Index(0), deadline).await??;
-            let bytes = found.value_bytes.first().copied().unwrap_or(0);
-            available = available.checked_sub(bytes.into()).ok_or_else(|| {
-                let message = "nothing was written: a member has too little disk space to copy the values that these \
-                               puts keep; split the transaction, and compact after each part";
-                EtcdError::Other(tonic::Code::ResourceExhausted, message.into())
-            })?;
+        let is_wide = self.router.packs(steps);
+        let (copied, page_keys) = (Vec::from_iter(copied_keys(steps).cloned()), if is_wide { PAGE_KEYS } else { 1 });
+        let mut bytes = self.measure_keys(copied, page_keys, |_, value_bytes| value_bytes, deadline).await?;
+        if is_wide {
+            let replaced = Vec::from_iter(replaced_keys(steps).cloned());
+            bytes += self.measure_keys(replaced, page_keys, history_bytes, deadline).await?;
+        }
+        if bytes > available {
+            let message = "nothing was written: a member has too little disk space to copy the values that this \
+                           transaction keeps or replaces; split it, and compact after each part";
+            return Err(EtcdError::Other(tonic::Code::ResourceExhausted, message.into()));
         }
         Ok(())
     }

@@ -227,7 +227,7 @@ impl EtcdService {
         if super::delete_space::deleted_ranges(&steps).next().is_some() {
             Box::pin(self.check_delete_space(caller, operation, &steps, deadline)).await?;
         }
-        if super::delete_space::copied_keys(&steps).nth(1).is_some() {
+        if super::delete_space::copied_keys(&steps).nth(1).is_some() || self.router.packs(&steps) {
             Box::pin(self.check_copy_space(caller, operation, &steps, deadline)).await?;
         }
         let request = EtcdRequest::Steps { steps, restriction };

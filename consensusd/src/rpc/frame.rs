@@ -13,6 +13,7 @@ use crate::messages::tamperlock::{ChainRequest, ChainResponse};
 use crate::messages::ticket::{Grant, TicketRequest};
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
+use mareedb_ipc::wire::stable::two_phase::TxnId;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Vote};
 use serde::{Deserialize, Serialize};
 
@@ -88,6 +89,13 @@ pub enum Frame {
     Bft(Message),
     /// An encoded [`crate::messages::partition_report::PartitionReports`]. Added in format level 4.
     PartitionReports(Bytes),
+    /// Tells a partition's leader that the coordinator of a transaction is alive (ADR 70). Added in format level 5.
+    KeepHold {
+        /// The partition.
+        group: GroupId,
+        /// The transaction.
+        id: TxnId,
+    },
 }
 
 /// A report that the meta group's leader sends to all other nodes, so that each of them can display replication lag.

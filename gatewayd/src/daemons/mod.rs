@@ -16,6 +16,7 @@ use mareedb_ipc::wire::stable::command::Outcome;
 use mareedb_ipc::wire::stable::forwarded::{ConsensusError, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryError, LocalQueryResponse};
 use mareedb_ipc::wire::stable::members::{MembersError, MembersErrorKind, MembersReply, MembersRequest};
+use mareedb_ipc::wire::stable::two_phase::TxnId;
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, Revision, decode};
@@ -236,6 +237,12 @@ impl Calls {
         let mut found = self.found.lock();
         // The message holds only a few addresses, so it always fits.
         let _ = self.main.outbox.push(found.insert(ToConsensus::Discovered { addrs, other_clusters: elsewhere }));
+    }
+
+    /// Sends a coordinator's heartbeat. See [`ToConsensus::KeepHold`].
+    pub fn keep_hold(&self, group: GroupId, id: TxnId, leader: Option<String>) {
+        // If this one does not fit, the next one follows soon.
+        let _ = self.main.outbox.push(&ToConsensus::KeepHold { group, id, leader });
     }
 
     /// Returns the calling worker's link to consensusd. Other threads share that of the first worker.

@@ -5,7 +5,7 @@ use super::errors::outcome_error;
 use super::outage::{LeaderWait, TransactionWait};
 use super::trace::Trace;
 use super::write::{blocked, classify, final_error, interrupted};
-use super::{AttemptError, PartitionRef, RETRY_DELAY, Router};
+use super::{AttemptError, Leader, PartitionRef, RETRY_DELAY, Router};
 use crate::limits::pauses::ConnectedAt;
 use crate::limits::responses::{no_capacity, results};
 use bytes::Bytes;
@@ -17,12 +17,13 @@ use mareedb_ipc::once::{Attempt, Failure, Request, WriteState};
 use mareedb_ipc::two_phase::{self, Acquisition, Coordinator, End, Partition, Proposal, Retry, Step, Transaction};
 use mareedb_ipc::wire::stable::command::{Command, Outcome, TxnResult, encode_command};
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
-use mareedb_ipc::wire::stable::two_phase::{HOLD_MS, PARTICIPANTS_MAX, TxnId, hold_ms};
+use mareedb_ipc::wire::stable::two_phase::{HEARTBEAT_MS, HOLD_MS, PARTICIPANTS_MAX, TxnId, hold_ms};
 use mareedb_ipc::wire::{GroupId, META_GROUP, RandomId, encoded_len};
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// The time after which a release is given up. The holds of a first attempt have expired by then.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(2 * HOLD_MS);
@@ -128,7 +129,11 @@ impl Router {
             let id = TxnId(RandomId::generate());
             let acquisition = if times_blocked == 0 { Acquisition::Parallel } else { Acquisition::InKeyOrder };
             let partitions = self.partitions_of(&extent);
-            let (end, unanswered) = driver.attempt(id, &partitions, acquisition).await?;
+            let (end, unanswered) = tokio::select! {
+                biased;
+                ended = driver.attempt(id, &partitions, acquisition) => ended?,
+                never = self.keep_holds(id, &partitions), if driver.times_late > 0 => match never {},
+            };
             let (error, contended) = match end {
                 End::Done(result) => {
                     #[cfg(feature = "faults")]
@@ -182,6 +187,21 @@ impl Router {
                 return Err(error.into_api_error());
             }
             allow_retry().await?;
+        }
+    }
+
+    /// Sends the heartbeats without which the leaders end an attempt's holds as early as those of a first one.
+    async fn keep_holds(&self, id: TxnId, partitions: &[PartitionRef]) -> Infallible {
+        loop {
+            // Boxed, because most transactions do not get here.
+            Box::pin(sleep(Duration::from_millis(HEARTBEAT_MS))).await;
+            for PartitionRef { group, .. } in partitions {
+                match self.leader_of(*group) {
+                    Ok(Leader::Local) => self.calls.keep_hold(*group, id, None),
+                    Ok(Leader::Remote(_, addr)) => self.calls.keep_hold(*group, id, Some(addr)),
+                    Err(_) => {}
+                }
+            }
         }
     }
 
@@ -287,10 +307,13 @@ impl Driver<'_> {
     async fn propose_in_pieces(&self, proposal: Proposal) -> Result<Outcome, Unanswered> {
         let request_bytes = usize::try_from(self.router.config.limits.request_bytes_max).unwrap_or(usize::MAX);
         let mut pieces = proposal.into_pieces(request_bytes.max(PIECE_BYTES_MIN)).into_iter();
+        let mut is_first = true;
         loop {
-            let outcome = self.propose(pieces.next().expect("a piece remains")).await?;
-            if pieces.as_slice().is_empty() || !matches!(outcome, Outcome::Held(_)) {
-                return Ok(outcome);
+            match self.propose(pieces.next().expect("a piece remains")).await {
+                Ok(Outcome::Held(_)) if !pieces.as_slice().is_empty() => is_first = false,
+                // The earlier pieces have left a hold, which the coordinator has to release.
+                Err(command) if !is_first => return Err(Unanswered { failure: Failure::OutcomeUnknown, ..command }),
+                result => return result,
             }
         }
     }
@@ -407,8 +430,9 @@ mod tests {
     use super::*;
     use crate::daemons::tests::later;
     use crate::router::tests::{TestNode, split_view};
-    use mareedb_ipc::wire::gateway::FromConsensus;
+    use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
     use mareedb_ipc::wire::stable::command::{Op, OpResult, Txn};
+    use mareedb_ipc::wire::stable::forwarded::ConsensusError;
     use mareedb_ipc::wire::stable::two_phase::{Branch, Held};
     use mareedb_ipc::wire::view::ClusterView;
     use mareedb_ipc::wire::{NodeId, ReplicaId, Revision, decode};
@@ -492,6 +516,55 @@ mod tests {
     #[tokio::test]
     async fn a_hold_that_times_out_without_the_meta_group_keeps_its_lifetime() {
         assert_eq!(lifetime_after_timeout(true).await, 1_000);
+    }
+
+    #[tokio::test]
+    async fn a_retry_after_a_late_attempt_sends_heartbeats_to_all_participants() {
+        let mut node = TestNode::new(Default::default());
+        let (transaction, router) = (split(&mut node, Some(NodeId(1))), node.router.clone());
+        let mut request = Box::pin(router.transact_across("txn", &transaction, || ready(Ok(())), later()));
+        let (mut retry, mut kept) = (None, BTreeSet::new());
+        while kept.len() < 2 {
+            match node.next_call(request.as_mut()).await {
+                ToConsensus::Propose { call, command, .. } => match decode::<Command>(&command).unwrap() {
+                    Command::OpenSession { .. } => node.respond_to_proposal(call, Ok(&Outcome::SessionOpen)),
+                    Command::Hold(hold) if hold.times_late > 0 => retry = Some(hold.id),
+                    _ => node.respond_to_proposal(call, Ok(&Outcome::Aborted)),
+                },
+                ToConsensus::KeepHold { group, id, leader } => {
+                    assert_eq!((Some(id), leader), (retry, None));
+                    kept.insert(group);
+                }
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn the_earlier_pieces_of_a_hold_are_released_if_a_later_one_is_not_proposed() {
+        let mut config = mareedb_config::Config::default();
+        config.limits.request_bytes_max = PIECE_BYTES_MIN.try_into().unwrap();
+        let mut node = TestNode::new(config);
+        let (mut transaction, router) = (split(&mut node, Some(NodeId(1))), node.router.clone());
+        transaction.txn.success[1] = Op::Put { key: "z".into(), value: vec![0; PIECE_BYTES_MIN].into() };
+        let (success, failure) = (Branch::Done(Vec::new()), Branch::Done(Vec::new()));
+        let held = Outcome::Held(Box::new(Held { deadline: Revision(1), succeeded: true, success, failure }));
+        let mut request = Box::pin(router.transact_across("txn", &transaction, || ready(Ok(())), later()));
+        let mut has_rejected = false;
+        loop {
+            let (call, command) = node.next_proposal(request.as_mut()).await;
+            match decode::<Command>(&command).unwrap() {
+                Command::OpenSession { .. } => node.respond_to_proposal(call, Ok(&Outcome::SessionOpen)),
+                Command::Hold(hold) if hold.piece.is_none() => node.respond_to_proposal(call, Ok(&Outcome::Aborted)),
+                Command::Hold(hold) if hold.replaces => {
+                    has_rejected = true;
+                    node.respond_to_proposal(call, Err(ConsensusError::TooLarge(String::new())));
+                }
+                Command::Hold(_) if !has_rejected => node.respond_to_proposal(call, Ok(&held)),
+                Command::Release { .. } if has_rejected => return,
+                _ => panic!("the pieces were not released"),
+            }
+        }
     }
 
     #[tokio::test]

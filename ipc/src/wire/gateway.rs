@@ -8,6 +8,7 @@ use super::bft::Attested;
 use super::stable::forwarded::ConsensusError;
 use super::stable::hello::NodeIdentity;
 use super::stable::members::{MembersReply, MembersRequest};
+use super::stable::two_phase::TxnId;
 use super::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
 use super::view::ClusterView;
 use super::{GroupId, NodeId, RandomId, Revision};
@@ -120,6 +121,15 @@ pub enum ToConsensus {
         key: Bytes,
         /// A random value that the client generates and the validators sign.
         nonce: String,
+    },
+    /// Tells a partition's leader that the coordinator of a transaction is alive (ADR 70). There is no response.
+    KeepHold {
+        /// The partition.
+        group: GroupId,
+        /// The transaction.
+        id: TxnId,
+        /// The leader's peer address, or `None` for this node.
+        leader: Option<String>,
     },
 }
 

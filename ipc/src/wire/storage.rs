@@ -414,4 +414,6 @@ pub struct HoldStatus {
     pub count: u64,
     /// The earliest deadline of a hold. An entry that moves the clock above a deadline drops that hold.
     pub earliest_deadline: Option<Revision>,
+    /// The latest deadline of a hold.
+    pub latest_deadline: Option<Revision>,
 }

@@ -17,9 +17,10 @@ use mareedb_ipc::wire::gateway::{FromConsensus, Target, ToConsensus};
 use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut};
 use mareedb_ipc::wire::stable::hello::NodeIdentity;
 use mareedb_ipc::wire::stable::hello::{PEER_PROTOCOL, PeerHello};
+use mareedb_ipc::wire::stable::two_phase::TxnId;
 use mareedb_ipc::wire::tamperlock::ChainView;
 use mareedb_ipc::wire::view::ClusterView;
-use mareedb_ipc::wire::{NodeId, RandomId};
+use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
 use mareedb_ipc::world::Timer;
 use mareedb_ipc::{Channel, Receiver, RingError, Role, Sender, Waiter};
 use serde::Serialize;
@@ -445,4 +446,16 @@ pub fn call(
     gateway.to_client.push_back(make(call));
     cluster.world.ring_doorbell(node, Waiter::Gateway);
     Some(reply)
+}
+
+/// Sends a coordinator's heartbeat from a node to the leader that it knows, as gatewayd does.
+pub fn keep_hold(cluster: &Cluster, node: usize, group: GroupId, id: TxnId) -> Option<()> {
+    cluster.nodes[node].daemon(Role::Gateway)?;
+    let gateway = &mut *cluster.nodes[node].gateway.borrow_mut();
+    let view = gateway.view.as_ref()?;
+    let leader = view.group(group)?.leader?;
+    let leader = if view.me.id == Some(leader) { None } else { Some(view.member(leader)?.addr.clone()) };
+    gateway.to_client.push_back(ToConsensus::KeepHold { group, id, leader });
+    cluster.world.ring_doorbell(node, Waiter::Gateway);
+    Some(())
 }

@@ -6,7 +6,6 @@ use crate::network::ConnectionKey;
 use crate::node::Node;
 use crate::partitions;
 use crate::run::SECOND;
-use mareedb_ipc::wire::stable::two_phase::HOLD_MS;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, META_GROUP};
 use mareedb_ipc::world::Timer;
@@ -14,7 +13,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The time within which a first attempt's hold must end while its partition and the meta group have leaders.
+/// The time within which a hold without heartbeats must end while its partition and the meta group have leaders.
 const RESOLUTION_NS: u64 = 2 * SECOND;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -63,17 +62,15 @@ pub async fn watch(cluster: Rc<Cluster>, clients: Rc<Clients>) {
         for group in view.iter().flat_map(ClusterView::partitions).map(|it| it.id) {
             let leader = view.as_ref().and_then(|view| working_leader(&cluster, view, group));
             let store = leader.and_then(|leader| cluster.nodes[leader].store());
-            let clock_ms = store.as_ref().map_or(0, |store| store.hold_status(group).clock.unix_ms());
             for hold in store.iter().flat_map(|store| store.open_holds(group).unwrap_or_default()) {
                 let key = (group, hold.id, hold.deadline, elections);
-                // The holds of an attempt that follows a late one last longer.
-                let extra_ms = hold.deadline.unix_ms().saturating_sub(clock_ms + HOLD_MS);
-                let (since, extra_ns): (u64, u64) = earlier.get(&key).copied().unwrap_or((now, extra_ms * 1_000_000));
-                if now - since > RESOLUTION_NS * cluster.plan.timeout_factor() + extra_ns {
+                let heartbeat_ns = clients.heartbeats_ns.borrow().get(&hold.id).copied().unwrap_or(0);
+                let since = heartbeat_ns.max(earlier.get(&key).copied().unwrap_or(now));
+                if now - since > RESOLUTION_NS * cluster.plan.timeout_factor() {
                     let message = format!("{group} has had leaders for {} ms, but {hold:?}", (now - since) / 1_000_000);
                     return cluster.report_violation("TXN-3", message);
                 }
-                since_ns.insert(key, (since, extra_ns));
+                since_ns.insert(key, since);
             }
         }
         Timer::after(POLL_INTERVAL).await;

@@ -8,12 +8,14 @@ use crate::host::io::Drain;
 use crate::host::mode::Mode;
 use crate::host::node::Node;
 use crate::host::raft::no_partitions;
+use crate::rpc::frame::Frame;
 use crate::rt;
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::members::{MembersAction, MembersRequest};
 use mareedb_ipc::wire::stable::partition::PartitionAction;
+use mareedb_ipc::wire::stable::two_phase::TxnId;
 use mareedb_ipc::{Gauge, RingError};
 use std::collections::BTreeMap;
 
@@ -74,6 +76,11 @@ impl Host {
                         None => self.node.io.replies.read_index(call, Err(ConsensusError::NotReady)),
                     }
                 }
+                ToConsensus::KeepHold { group, id, leader: None } => self.keep_hold(group, id),
+                // A forwarded call could be stuck behind the transaction's own large commands.
+                ToConsensus::KeepHold { group, id, leader: Some(addr) } => {
+                    self.node.io.rpc.send(&addr, &Frame::KeepHold { group, id });
+                }
                 ToConsensus::Admin { call, request } => {
                     let result = self.admin_requested(request);
                     self.node.io.replies.admin(self.node.io.replies.call(link, call), result);
@@ -101,6 +108,12 @@ impl Host {
             }
         }
         Ok(drained)
+    }
+
+    pub(super) fn keep_hold(&self, group: GroupId, id: TxnId) {
+        if let Some(replica) = self.mode.replica(group) {
+            replica.proposals().keep_hold(id);
+        }
     }
 
     /// Whether a group accepts proposals. A quarantined replica does not: it produces no outcomes, and transfers

@@ -110,6 +110,7 @@ impl Host {
             | Frame::Limits { .. }
             | Frame::Chain(_)
             | Frame::PartitionReports(_)
+            | Frame::KeepHold { .. }
             | Frame::Bft(_)
                 if !is_member => {}
             // SEC-4: with TLS, responses are accepted only from members.
@@ -149,6 +150,7 @@ impl Host {
                     raft.reports(&mut self.node).received(node, &bytes, now);
                 }
             }
+            Frame::KeepHold { group, id } => self.keep_hold(group, id),
             Frame::Chain(bytes) => {
                 if let Some(node) = from.identity.id {
                     self.chains().chain_reported((node, addr), &bytes, now);

@@ -20,6 +20,7 @@ use mareedb_ipc::wire::stable::tamperlock::{
     Difference, Head, IntegrityStatus, OperatorOrder, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark,
     SignedHead,
 };
+use mareedb_ipc::wire::stable::two_phase::TxnId;
 use mareedb_ipc::wire::tamperlock::{Cosigned, Healing, Mismatch, Signer};
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision, Vote, decode, encode};
 use proptest::prelude::*;
@@ -188,6 +189,8 @@ fn reports_and_requests_about_partitions() {
     let later = [&bytes[..], b"more"].concat();
     assert_eq!(PartitionReports::decode(&later).unwrap(), reports);
     assert_encodings(vec![(Frame::PartitionReports(letter("l")), "0d 016c")]);
+    let id = TxnId(RandomId(9));
+    assert_encodings(vec![(Frame::KeepHold { group: GroupId(2), id }, "0e 02 09")]);
     assert_encodings(vec![(Request::Members { since: AT, to: None }, "0b 0209 00")]);
     let (group, at) = (mareedb_ipc::wire::GroupId(2), mareedb_ipc::wire::Revision);
     let request = TicketRequest { above: at(5), time: at(6), clocks: [(group, at(4))].into() };

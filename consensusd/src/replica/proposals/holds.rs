@@ -2,12 +2,16 @@
 
 use super::Proposals;
 use crate::replica::tickets::hold_timer::HoldTimer;
+use crate::replica::tickets::long_holds::LongHolds;
 use crate::rt;
 use futures::StreamExt;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Command, encode_command};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
+use mareedb_ipc::wire::stable::two_phase::TxnId;
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 impl Proposals {
     /// Closes a revision, and returns the term in which this replica did so as the leader (PART-10).
@@ -25,6 +29,11 @@ impl Proposals {
         self.start_hold_timer();
     }
 
+    /// Records that the coordinator of a transaction is alive. This may be called on any thread.
+    pub fn keep_hold(&self, id: TxnId) {
+        self.0.long_holds.lock().keep(id, rt::now());
+    }
+
     /// Starts the timer if there is anything to resolve. Call this whenever the leader's entries were applied.
     pub(super) fn watch_holds(&self) {
         if self.0.stamper.has_open_transactions() {
@@ -37,6 +46,7 @@ impl Proposals {
             let me = self.clone();
             self.thread().spawn(async move {
                 me.run_hold_timer().await;
+                *me.0.long_holds.lock() = LongHolds::default();
                 // No entry can have been applied since the last check, because that happens on this thread (RAFT-8).
                 me.0.has_hold_timer.store(false, Ordering::Relaxed);
             });
@@ -53,11 +63,36 @@ impl Proposals {
             let is_busy = me.queue.lock().is_busy();
             if let Some(above) = timer.check(rt::now(), me.raft.holds().get(), is_busy) {
                 needs_ticket = false;
-                if let Err(error) = Box::pin(self.resolve(above)).await {
+                if let Err(error) = Box::pin(self.resolve_all(above)).await {
                     tracing::debug!(group = %me.first_entry.group, %error, "failed to resolve holds");
                 }
             }
         }
+    }
+
+    /// Like [`Proposals::resolve`], but also ends the long holds of coordinators that have died.
+    async fn resolve_all(&self, above: Revision) -> Result<(), ConsensusError> {
+        // A coordinator also falls silent once it has committed. This ticket brings the decision in that case.
+        let requested = rt::now();
+        self.resolve(above).await?;
+        if let Some(deadline) = self.find_abandoned(requested).await {
+            tracing::info!(group = %self.0.first_entry.group, %deadline, "ending the hold of a silent coordinator");
+            self.resolve(deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the latest deadline of the long holds that had neither a decision nor a live coordinator at a time.
+    async fn find_abandoned(&self, at: Instant) -> Option<Revision> {
+        let (me, status) = (&self.0, self.0.raft.holds().get());
+        if !me.long_holds.lock().may_exist(status) {
+            return None;
+        }
+        let (decided, request) = (me.stamper.decided(), StorageRequest::Holds { group: me.first_entry.group });
+        let StorageResponse::Holds(mut holds) = me.link.request(request).await else { return None };
+        holds.retain(|hold| !decided.contains(&hold.id));
+        // The clock must not be older than the list, or a new hold of a first attempt would seem long.
+        me.long_holds.lock().update((&holds, me.raft.holds().get().clock), at, rt::now())
     }
 
     /// Takes a ticket above a revision, proposes its decisions, and drops the holds whose deadlines it exceeds. Returns

@@ -12,6 +12,7 @@ mod pacer;
 pub use own_entries::FirstEntry;
 pub use pacer::Pacer;
 
+use super::tickets::long_holds::LongHolds;
 use super::tickets::stamper::{Stamper, Turn};
 use super::tickets::{self, Tickets};
 use super::write_trace::{Slowest, WriteTracer};
@@ -78,6 +79,7 @@ struct Shared {
     stamper: Stamper,
     /// Whether a task is resolving the holds.
     has_hold_timer: AtomicBool,
+    long_holds: Mutex<LongHolds>,
 }
 
 #[derive(Default)]
@@ -177,6 +179,7 @@ impl Proposals {
             slowest: Arc::default(),
             stamper,
             has_hold_timer: AtomicBool::new(false),
+            long_holds: Mutex::default(),
         }))
     }
 

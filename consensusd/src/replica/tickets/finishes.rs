@@ -4,6 +4,8 @@
 use crate::messages::ticket::Delivery;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::Command;
+use mareedb_ipc::wire::stable::two_phase::TxnId;
+use std::collections::BTreeSet;
 
 #[derive(Default)]
 pub(super) struct Finishes {
@@ -25,6 +27,11 @@ impl Finishes {
     /// partition has applied all of its decisions.
     pub(super) fn last(&self) -> Revision {
         self.delivery.last
+    }
+
+    /// Returns the transactions whose decisions came with the highest ticket.
+    pub(super) fn decided(&self) -> BTreeSet<TxnId> {
+        self.delivery.decisions.iter().map(|decision| decision.id).collect()
     }
 
     /// Returns the commands that have to precede the next batch, and the last revision that has then been proposed. Each

@@ -91,7 +91,12 @@ mod tests {
     /// Returns the status of a partition whose oldest hold is from `held_ms`.
     fn status(clock_ms: u64, held_ms: u64) -> HoldStatus {
         let earliest_deadline = Some(Revision::from_unix_ms(held_ms + HOLD_MS));
-        HoldStatus { clock: Revision::from_unix_ms(clock_ms), count: 1, earliest_deadline }
+        HoldStatus {
+            clock: Revision::from_unix_ms(clock_ms),
+            count: 1,
+            earliest_deadline,
+            latest_deadline: earliest_deadline,
+        }
     }
 
     /// Returns the time of each ticket and the time that it must exceed, in milliseconds.

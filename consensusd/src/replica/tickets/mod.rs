@@ -4,7 +4,7 @@
 //! a partition's leader stamps its batches with them (`stamper`, `floor`).
 //!
 //! Tickets also deliver the decisions of transactions across partitions (ADR 70). The meta leader makes them (`commits`)
-//! and tracks them (`ledger`), and a partition's leader proposes them (`finishes`, `hold_timer`).
+//! and tracks them (`ledger`), and a partition's leader proposes them (`finishes`, `hold_timer`, `long_holds`).
 
 pub(super) mod commits;
 mod finishes;
@@ -12,6 +12,7 @@ mod floor;
 pub(super) mod hold_timer;
 pub(super) mod issuer;
 mod ledger;
+pub(super) mod long_holds;
 pub(super) mod stamper;
 #[cfg(test)]
 mod testing;

@@ -11,8 +11,10 @@ use futures::future::join;
 use mareedb_ipc::wire::stable::command::{Command, needed_ticket};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::ticket::{Ticket, ticket_after};
+use mareedb_ipc::wire::stable::two_phase::TxnId;
 use mareedb_ipc::wire::{GroupId, Revision};
 use mareedb_planted::planted;
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -88,6 +90,11 @@ impl Stamper {
     /// Returns whether the partition has holds, or decisions that it has not reported as applied.
     pub(in crate::replica) fn has_open_transactions(&self) -> bool {
         self.holds.get().count > 0 || self.finishes.lock().last() > Revision(0)
+    }
+
+    /// Returns the transactions that are known to have committed, but whose parts may not be applied yet.
+    pub(in crate::replica) fn decided(&self) -> BTreeSet<TxnId> {
+        self.finishes.lock().decided()
     }
 
     /// Waits for the turn of a batch that needs no ticket.

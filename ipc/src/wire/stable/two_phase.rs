@@ -15,8 +15,11 @@ pub const PARTICIPANTS_MAX: usize = 64;
 pub const ROUND_COMMITS_MAX: usize = 4_096;
 /// The distance from a hold's revision to its deadline in a first attempt, in milliseconds of revisions.
 pub const HOLD_MS: u64 = 1_000;
+/// The interval at which the coordinator of a longer attempt shows the participants' leaders that it is alive. They end
+/// its holds after [`HOLD_MS`] without such a heartbeat.
+pub const HEARTBEAT_MS: u64 = 200;
 
-/// Returns that distance after `times_late` attempts have missed their deadlines. It doubles up to eight seconds.
+/// Returns the distance to the deadline after `times_late` attempts have missed theirs. It doubles up to eight seconds.
 pub fn hold_ms(times_late: u8) -> u64 {
     HOLD_MS << times_late.min(3)
 }

@@ -24,6 +24,7 @@ impl Store {
             clock: state.clock,
             count: state.holds.by_id.len() as u64,
             earliest_deadline: state.holds.records().map(|(_, hold)| hold.deadline).min(),
+            latest_deadline: state.holds.records().map(|(_, hold)| hold.deadline).max(),
         })
     }
 

@@ -3,14 +3,16 @@
 
 use super::Client;
 use super::request::WriteResult;
+use crate::gateway;
 use futures::future::{Either, join_all, select};
 use mareedb_ipc::once::{Attempt, Failure};
 use mareedb_ipc::two_phase::{Acquisition, Coordinator, End, Proposal, Retry, Step, Transaction, pause_after};
 use mareedb_ipc::wire::stable::command::{Command, IdempotencyKey, Outcome, Txn, encode_command};
-use mareedb_ipc::wire::stable::two_phase::{HOLD_MS, TxnId};
+use mareedb_ipc::wire::stable::two_phase::{HEARTBEAT_MS, HOLD_MS, TxnId};
 use mareedb_ipc::wire::{GroupId, META_GROUP, RandomId};
 use mareedb_ipc::world::Timer;
 use std::pin::pin;
+use std::rc::Rc;
 use std::time::Duration;
 
 /// The chances that the gateway pauses before a hold or a commit, and that it dies in any step, in thousandths. Each
@@ -61,6 +63,7 @@ impl Client {
     ) -> Result<End, WriteResult> {
         let (mut coordinator, mut step) =
             Coordinator::start(transaction, id, self.partitions(), acquisition, times_late);
+        let _alive = self.keep_holds(id, &coordinator, times_late);
         loop {
             let (delay, proposals) = match step {
                 Step::Propose { delay, proposals } => (delay, proposals),
@@ -84,6 +87,26 @@ impl Client {
             }
             step = next.expect("the coordinator continues once all proposals have a result");
         }
+    }
+
+    /// Sends the heartbeats of an attempt that follows a late one, until the result is dropped.
+    pub(super) fn keep_holds(&self, id: TxnId, coordinator: &Coordinator<'_>, times_late: u8) -> Rc<()> {
+        let alive = Rc::new(());
+        if times_late > 0 {
+            let groups = Vec::from_iter(coordinator.partitions().iter().map(|partition| partition.group));
+            let (cluster, clients, node) = (self.cluster.clone(), self.clients.clone(), self.leader);
+            let attempt = Rc::downgrade(&alive);
+            self.cluster.world.spawn(None, async move {
+                while attempt.strong_count() > 0 {
+                    clients.heartbeats_ns.borrow_mut().insert(id, cluster.world.now_ns());
+                    for group in &groups {
+                        gateway::keep_hold(&cluster, node, *group, id);
+                    }
+                    Timer::after(Duration::from_millis(HEARTBEAT_MS)).await;
+                }
+            });
+        }
+        alive
     }
 
     /// Sends the proposals of one step in parallel. Returns `None` if the gateway dies before or meanwhile.

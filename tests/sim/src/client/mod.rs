@@ -30,6 +30,7 @@ use mareedb_history::Random;
 use mareedb_history::{Call, Consistency, Operation, Outcome, Response};
 use mareedb_ipc::wire::stable::command::{IdempotencyKey, Item, Op, Txn};
 use mareedb_ipc::wire::stable::forwarded::Query;
+use mareedb_ipc::wire::stable::two_phase::TxnId;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId, Revision};
 use mareedb_ipc::world::Timer;
 use request::WriteResult;
@@ -89,6 +90,8 @@ pub struct Clients {
     pub final_reads_done: Cell<bool>,
     /// Whether the hazards of transactions have been staged.
     pub are_hazards_staged: Cell<bool>,
+    /// When each attempt with long holds sent its last heartbeat, in nanoseconds.
+    pub heartbeats_ns: RefCell<BTreeMap<TxnId, u64>>,
     /// Whether the bank was opened, or may have been.
     opened: Cell<bool>,
     lists: RefCell<KnownLists>,

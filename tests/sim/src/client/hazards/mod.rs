@@ -38,6 +38,7 @@ pub async fn stage_hazards(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64
         Box::pin(commit_after_deadline(&mut stage)).await;
         Box::pin(elect_twice_during_round(&mut stage)).await;
         Box::pin(split_during_and_before_hold(&mut stage)).await;
+        Box::pin(outlast_election_and_abandon_retry(&mut stage)).await;
     }
     clients.are_hazards_staged.set(true);
 }
@@ -214,5 +215,30 @@ async fn split_during_and_before_hold(stage: &mut Stage) -> Option<()> {
     let held = stage.hold_in(&after, old_partitions, 0).await?;
     let outcome = stage.commit(&held).await;
     stage.check(&after, outcome.as_ref()).await;
+    Some(())
+}
+
+/// TXN-3: a retry with long holds is slow, and a participant gets a new leader meanwhile. Its holds must last. Those of
+/// a second retry must end soon after its gateway has died.
+async fn outlast_election_and_abandon_retry(stage: &mut Stage) -> Option<()> {
+    let (cluster, slow, abandoned) = (stage.client.cluster.clone(), stage.transaction(), stage.transaction());
+    let are_resolved = || !crate::holds::exist(cluster.nodes.iter());
+    // The end of another abandoned hold would overtake these.
+    stage.until(2 * HOLD_MS, are_resolved).await?;
+    let (start_ns, group) = (cluster.world.now_ns(), stage.group_of(LAST));
+    let held = stage.hold(&slow, LONG_HOLDS).await?;
+    stage.replace_leader(group).await;
+    sleep_ms(3 * HOLD_MS / 2).await;
+    let outcome = stage.commit(&held).await;
+    let took_ms = (cluster.world.now_ns() - start_ns) / 1_000_000;
+    if outcome == Some(Outcome::Aborted) && took_ms < 6 * HOLD_MS {
+        stage.report("TXN-3", format!("{} was aborted after {took_ms} ms although its gateway is alive", held.id));
+    }
+    stage.check(&slow, outcome.as_ref()).await;
+
+    let id = stage.hold(&abandoned, LONG_HOLDS).await?.id;
+    if stage.until(2 * HOLD_MS, are_resolved).await.is_none() {
+        stage.report("TXN-3", format!("the holds of {id} outlast their gateway by more than two seconds"));
+    }
     Some(())
 }

@@ -17,6 +17,7 @@ use mareedb_ipc::wire::stable::two_phase::TxnId;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, META_GROUP, RandomId, Revision};
 use mareedb_ipc::world::Timer;
+use std::rc::Rc;
 use std::time::Duration;
 
 /// The prefix of the keys in the first partition.
@@ -42,6 +43,7 @@ pub(super) struct Held<'a> {
     /// The encoded commit, which has not been sent.
     pub(super) commit: Bytes,
     _request: Request,
+    _alive: Rc<()>,
 }
 
 pub(super) struct Stage {
@@ -115,6 +117,16 @@ impl Stage {
         leader.is_some() && leader == gateway.id()
     }
 
+    /// Has another node lead a partition, and waits briefly for that.
+    pub(super) async fn replace_leader(&mut self, group: GroupId) -> Option<()> {
+        let view = partitions::view(&self.client.cluster)?;
+        let partition = view.group(group)?;
+        let other = partitions::voters(partition).find(|node| Some(*node) != partition.leader)?;
+        self.request(PartitionAction::Lead { group, node: view.member(other)?.name.clone() }).await;
+        let other = self.client.cluster.node_of(other)?;
+        self.until(CHANGE_MS / 4, || self.leader(group) == Some(other)).await
+    }
+
     /// Transfers the leadership of the meta group between two nodes.
     pub(super) async fn transfer_meta(&self, from: usize, to: usize) -> Option<()> {
         let cluster = &self.client.cluster;
@@ -164,6 +176,7 @@ impl Stage {
         meta.open_session().await.then_some(())?;
         let (mut coordinator, mut step) =
             Coordinator::start(transaction, id, partitions, Acquisition::Parallel, times_late);
+        let alive = meta.keep_holds(id, &coordinator, times_late);
         loop {
             let mut proposals = match step {
                 Step::Propose { proposals, .. } => proposals,
@@ -177,7 +190,7 @@ impl Stage {
                 self.client.cluster.world.note(|| format!("the staged {id} holds {:?}", keys_of(transaction)));
                 let request = meta.session.start_request();
                 let commit = proposals[0].encode(request.origin);
-                return Some(Held { id, coordinator, commit, _request: request });
+                return Some(Held { id, coordinator, commit, _request: request, _alive: alive });
             }
             let sending = Vec::from_iter(proposals.into_iter().map(|proposal| {
                 let mut sender = self.sender_to(proposal.group);

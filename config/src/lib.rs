@@ -22,6 +22,7 @@ pub use load::{load, load_with, parse};
 pub use log_level::LEVEL_BYTES_MAX;
 pub use problems::{Problem, Problems};
 pub use schema::*;
+pub use shards::{TASKS_BASE, TASKS_PER_SHARD, TASKS_PER_WORKER, tasks_for};
 pub use validate::{MESSAGE_EXTRA_BYTES, missing_peers_problem};
 
 /// File name of the admin socket in `server.data_dir`.

@@ -6,7 +6,7 @@ use clap::Parser;
 use mareedb_config::Config;
 use mareedb_ipc::ExitCode;
 use mareedb_ipc::file_broker::CERTIFICATES_FD;
-use mareedb_supervisor::{Options, Reload};
+use mareedb_supervisor::{Options, Reload, thread_counts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -50,6 +50,23 @@ enum Command {
     Recover(Recover),
 }
 
+/// Completes `--check`. The service may have other limits and another affinity than this process, so those only cause
+/// warnings.
+fn check_machine(config: &Config, path: &Path) -> ExitCode {
+    let path = path.display();
+    if let Some(core) = config.missing_shard_core() {
+        logging::print_errors(&format!("{path}: storage.shard_cores: this machine has no CPU {core}"));
+        return ExitCode::Config;
+    }
+    for check in [thread_counts::check_tasks, thread_counts::check_shard_cores] {
+        if let Err(failure) = check(config) {
+            let _ = writeln!(std::io::stderr(), "{path}: warning: a node with the limits of this shell {failure}");
+        }
+    }
+    let _ = writeln!(std::io::stdout(), "{path}: ok");
+    ExitCode::Done
+}
+
 /// Runs the node.
 pub fn run() -> ExitCode {
     let arguments = match Arguments::try_parse() {
@@ -83,8 +100,7 @@ pub fn run() -> ExitCode {
         }
     };
     if arguments.check {
-        let _ = writeln!(std::io::stdout(), "{}: ok", arguments.config.display());
-        return ExitCode::Done;
+        return check_machine(&config, &arguments.config);
     }
     let level = match logging::install("supervisor", &config.log, &config.log.level) {
         Ok(level) => level,

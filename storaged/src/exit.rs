@@ -63,7 +63,8 @@ impl ExitReason {
             ExitCode::Failed,
             format!(
                 "cannot start a thread: {error}. Raise the process limit (the unit's TasksMax, the container's pids \
-                 limit, ulimit -u) or the memory limit (MemoryMax, ulimit -d), whichever was reached"
+                 limit, ulimit -u) or the memory limit (MemoryMax, ulimit -d), whichever was reached, or lower \
+                 storage.shards or server.gateway_workers"
             ),
         )
     }

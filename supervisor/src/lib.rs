@@ -21,6 +21,7 @@ pub mod signals;
 pub mod sockets;
 pub mod spawn;
 pub mod start_error;
+pub mod thread_counts;
 
 mod admin_socket;
 mod dns;
@@ -31,7 +32,6 @@ mod node;
 mod retry;
 mod scratch_file;
 mod slot;
-mod thread_counts;
 mod threads;
 mod users_marker;
 
@@ -124,6 +124,7 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     let signals = signals::Signals::install().map_err(|error| internal("cannot set up signal handling", &error))?;
     let mut notifier = notify::Notifier::from_env();
     notifier.status("starting: checking the system, locking the data directory, binding ports");
+    thread_counts::check_tasks(config)?;
     let counts = thread_counts::resolve(config, options.cores);
     thread_counts::check_shard_cores(config)?;
     let log_io = os_checks::choose_log_io(config, topology_of(config, counts).shards)?;
@@ -148,6 +149,7 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     lock::check_access(data_dir)?;
     // Only now can no other node add a log.
     let mut topology = topology_of(config, counts);
+    thread_counts::log(counts, topology.shards);
     let mut sockets = sockets::Sockets::bind(
         &config.server.listen_addr,
         config.server.rest_port,
@@ -243,7 +245,7 @@ const _: () = assert!(
 );
 
 /// Returns the node's thread counts and ring sizes.
-fn topology_of(config: &Config, ThreadCounts { workers, shards }: ThreadCounts) -> Topology {
+fn topology_of(config: &Config, ThreadCounts { workers, shards, .. }: ThreadCounts) -> Topology {
     let count = |n: u32| u16::try_from(n.max(1)).unwrap_or(u16::MAX);
     Topology {
         // Replicas never move between logs, so each existing log needs its shard (ADR 62).

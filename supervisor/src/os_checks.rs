@@ -75,7 +75,7 @@ impl From<StartFailure> for Unusable {
 }
 
 /// Raises the soft limit to `needed`, capped at the hard limit. Returns the resulting soft limit.
-fn raise_limit(resource: Resource, needed: u64) -> u64 {
+pub(crate) fn raise_limit(resource: Resource, needed: u64) -> u64 {
     let Ok((soft, hard)) = getrlimit(resource) else {
         return 0;
     };

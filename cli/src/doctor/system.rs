@@ -9,6 +9,8 @@ use crate::table::size;
 use mareedb_config::StorageIo;
 use nix::errno::Errno;
 use nix::libc;
+use nix::sched::sched_getaffinity;
+use nix::unistd::Pid;
 use std::fs;
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::path::Path;
@@ -16,8 +18,6 @@ use std::time::Duration;
 
 /// Locked memory required by one shard. By default, a node has only as many shards as the limit allows.
 const MEMLOCK_BYTES: u64 = 1 << 20;
-/// Minimum thread limit. A node has about forty threads (docs/containers.md).
-const THREADS: u64 = 64;
 /// Minimum and recommended memory for a node with default settings (docs/containers.md).
 const MEMORY_MIN: u64 = 128 << 20;
 const MEMORY_RECOMMENDED: u64 = 512 << 20;
@@ -85,14 +85,29 @@ fn cgroup_min(pid: &str, file: &str) -> Option<u64> {
     values.min()
 }
 
-/// Checks locked memory, open files and threads.
+/// Checks the CPUs in `storage.shard_cores`. A stopped node may get another affinity than this process has.
+fn shard_cores(machine: &Machine) -> Option<Finding> {
+    let remedy = "List only CPUs that the node may use in storage.shard_cores, or remove the setting";
+    if let Some(core) = machine.config.missing_shard_core() {
+        let message = format!("storage.shard_cores lists CPU {core}, which this machine does not have");
+        return Some(Finding::new("limits", Severity::Bad, message, "The node cannot start.", remedy));
+    }
+    let (pid, source) = machine.pid.map_or((0, "this shell"), |pid| (pid, "the node"));
+    let allowed = sched_getaffinity(Pid::from_raw(pid.try_into().ok()?)).ok()?;
+    let core = machine.config.storage.shard_cores.iter().find(|core| allowed.is_set(**core as usize) != Ok(true))?;
+    let message = format!("storage.shard_cores lists CPU {core}, which is not in the CPU affinity of {source}");
+    Some(Finding::new("limits", Severity::Warn, message, "The node cannot start with this affinity.", remedy))
+}
+
+/// Checks locked memory, open files, threads and the CPUs of the shards.
 pub fn limits(machine: &Machine) -> Vec<Finding> {
     let Some(limits) = &machine.limits else {
         let message = "the limits of this process cannot be read";
         return vec![Finding::new("limits", Severity::Unknown, message, "", "")];
     };
     let files = machine.config.descriptors_needed();
-    let mut findings = Vec::new();
+    let tasks = machine.config.tasks_needed();
+    let mut findings = Vec::from_iter(shard_cores(machine));
     let mut check = |have: u64, needed: u64, level, name: &str, impact: &str, remedy: String| {
         if have < needed {
             let message = format!("{} is limited to {have} {name}, but {needed} are needed", limits.source);
@@ -123,11 +138,15 @@ pub fn limits(machine: &Machine) -> Vec<Finding> {
     );
     check(
         limits.threads,
-        THREADS,
+        tasks,
         Severity::Bad,
         "threads",
-        "Daemons cannot start until they can create their threads.",
-        "Set TasksMax=infinity in the systemd unit, or use --pids-limit 256 for a container".into(),
+        "The node or one of its daemons cannot start.",
+        format!(
+            "Set TasksMax=infinity in the systemd unit, use --pids-limit {} for a container, or lower storage.shards \
+             or server.gateway_workers",
+            tasks.max(256)
+        ),
     );
     if findings.is_empty() {
         let message = format!("the limits of {} are sufficient", limits.source);
@@ -272,6 +291,16 @@ mod tests {
         let mut by_threads = low;
         by_threads.config.storage.io = StorageIo::Threads;
         assert_eq!(limits(&by_threads).len(), 2);
+    }
+
+    #[test]
+    fn the_settings_of_workers_and_shards_are_checked_against_the_machine() {
+        let mut machine = machine(Limits { source: "it".into(), memlock: u64::MAX, files: u64::MAX, threads: 64 });
+        assert_eq!(limits(&machine)[0].level, Severity::Ok);
+        (machine.config.server.gateway_workers, machine.config.storage.shards) = (4, 4);
+        assert_eq!(limits(&machine)[0].what, "it is limited to 64 threads, but 160 are needed");
+        machine.config.storage.shard_cores = vec![99_999; 4];
+        assert!(limits(&machine)[0].what.contains("CPU 99999"));
     }
 
     #[test]

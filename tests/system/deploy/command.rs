@@ -105,3 +105,26 @@ fn a_forged_daemon_environment_is_rejected() {
     let output = Command::new(env!("CARGO_BIN_EXE_maree-db-server")).env(mareedb_ipc::ENV, "00ff").output().unwrap();
     assert_eq!(output.status.code(), code(ExitCode::Internal));
 }
+
+#[test]
+fn check_rejects_a_shard_core_that_does_not_exist() {
+    let (output, _dir) = check("[storage]\nshard_cores = [99999]\n");
+    assert_eq!(output.status.code(), code(ExitCode::Config), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("no CPU 99999"), "{output:?}");
+}
+
+#[test]
+fn too_few_tasks_for_the_configured_threads_are_reported_before_the_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, data) = (dir.path().join("maree-db.toml"), dir.path().join("data"));
+    let text = format!("[server]\ndata_dir = {data:?}\ngateway_workers = 4\n[storage]\nshards = 4\n");
+    std::fs::write(&path, text).unwrap();
+    for (arguments, exit) in [(&["--check"][..], ExitCode::Done), (&[][..], ExitCode::OsUnfit)] {
+        let mut command = Command::new("prlimit");
+        command.args(["--nproc=159", env!("CARGO_BIN_EXE_maree-db-server"), "--config"]).arg(&path).args(arguments);
+        let output = command.output().unwrap();
+        assert_eq!(output.status.code(), code(exit), "{output:?}");
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(said.contains("159 tasks, but 160 are needed") && said.contains("lower storage.shards"), "{output:?}");
+    }
+}

@@ -118,8 +118,9 @@ fn render(status: &v1::NodeStatusResponse) -> String {
     }
     out.push_str(&aligned(&rows));
     out.push_str(&busy_threads(&status.daemons));
-    let mut rows =
-        vec![["GROUP", "ROLE", "TERM", "DURABLE", "COMMITTED", "APPLIED", "DIGEST"].map(str::to_owned).to_vec()];
+    let mut rows = vec![
+        ["GROUP", "ROLE", "TERM", "DURABLE", "COMMITTED", "APPLIED", "DIGEST", "SHARD"].map(str::to_owned).to_vec(),
+    ];
     let index = |index: Option<u64>| index.map_or_else(none, |index| index.to_string());
     for group in &status.groups {
         rows.push(vec![
@@ -130,6 +131,7 @@ fn render(status: &v1::NodeStatusResponse) -> String {
             index(group.commit_index),
             index(group.applied_index),
             group.digest.clone(),
+            group.shard.to_string(),
         ]);
     }
     out.push('\n');

@@ -120,6 +120,9 @@ pub struct LocalReplica {
     /// Hash of the replica's state, identical on all replicas at the same applied index. Empty if unknown, and for
     /// groups beyond the node's first 32.
     pub digest: String,
+    /// The storage shard that holds the replica. Since 0.4; earlier releases have only shard 0.
+    #[serde(default)]
+    pub shard: u32,
 }
 
 /// The node's disk.
@@ -208,6 +211,7 @@ impl From<&v1::LocalReplica> for LocalReplica {
             commit_index: replica.commit_index.map(Decimal),
             applied_index: replica.applied_index.map(Decimal),
             digest: replica.digest.clone(),
+            shard: replica.shard,
         }
     }
 }
@@ -268,6 +272,7 @@ mod tests {
                 commit_index: Some(8),
                 applied_index: None,
                 digest: "ab".into(),
+                shard: 2,
             }],
             disk: Some(v1::Disk {
                 data_bytes: 1,
@@ -292,7 +297,7 @@ mod tests {
                     "last_exit": {"at_unix_ms": 1, "signal": 9, "code": null, "reason": "killed"}}],
                 "links": [{"from": "gatewayd", "to": "consensusd", "capacity_bytes": 16_777_216, "used_bytes": 7}],
                 "groups": [{"id": "0", "role": "leader", "term": "3", "durable_index": "9", "commit_index": "8",
-                    "applied_index": null, "digest": "ab"}],
+                    "applied_index": null, "digest": "ab", "shard": 2}],
                 "disk": {"data_bytes": 1, "free_bytes": 2, "fsync_us_p50": 3, "fsync_us_p99": 4, "io": "threads", "io_reason": null,
                     "encrypted": false},
                 "security": null})

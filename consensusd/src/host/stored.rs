@@ -130,6 +130,11 @@ impl StoredState {
         }
     }
 
+    /// Returns whether a shard has reported its state to this process.
+    pub(super) fn has_report(&self, shard: u16) -> bool {
+        self.shards[usize::from(shard)].recovered.is_some()
+    }
+
     /// Records a shard's report.
     pub(super) fn reported(&mut self, shard: u16, report: Report) -> Reported {
         let Report { number, generation, replicas, dropped, records } = report;

@@ -205,6 +205,7 @@ fn replicas(view: &ClusterView, status_pages: &StatusPages) -> Vec<v1::LocalRepl
             commit_index: local.committed.map(|at| at.index),
             applied_index: digest.map(|digest| digest.applied_index).or(local.applied.map(|at| at.index)),
             digest: digest.map(|digest| digest.digest.clone()).unwrap_or_default(),
+            shard: local.shard.into(),
         })
     };
     view.groups.iter().filter_map(replica).collect()

@@ -211,6 +211,8 @@ pub struct LocalReplica {
     pub committed: Option<LogPosition>,
     /// Last entry that the state machine has applied.
     pub applied: Option<LogPosition>,
+    /// The storage shard that holds the replica.
+    pub shard: u16,
 }
 
 impl GroupView {

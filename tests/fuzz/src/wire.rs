@@ -311,6 +311,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
                 durable: Some(at),
                 committed: None,
                 applied: Some(at),
+                shard: 1,
             }),
         }],
         waiting: vec![("n4".into(), "a:4".into())],

@@ -120,6 +120,23 @@ async fn shards_are_pinned_to_their_cores() {
     assert!(node.log_tail().contains("CPU 100000"), "{}", node.log_tail());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_status_and_the_log_show_the_shards() {
+    let testbed = test_cluster(1, "");
+    set_shards(&testbed.cluster.nodes[0], 2);
+    let testbed = serving_etcd(testbed).await;
+    let node = &testbed.cluster.nodes[0];
+    // The first two groups share shard 0, and the group of the etcd API is the third.
+    crate::support::await_json(node, "/v1/node", |status| {
+        status["groups"][0]["shard"] == 0 && status["groups"][2]["shard"] == 1
+    })
+    .await;
+    let log = fs::read_to_string(&node.log).unwrap();
+    let is_choice = |line: &str| line.contains("chose the numbers of threads") && line.contains("storage.shards");
+    assert!(log.lines().any(is_choice), "{log}");
+    assert_eq!(log.matches("received the stored state").count(), 2, "{log}");
+}
+
 /// LIVE-14
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_delete_does_not_delay_another_group_of_the_same_shard() {

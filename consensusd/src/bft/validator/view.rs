@@ -204,6 +204,7 @@ impl Validator {
                 durable: self.storage.applied(),
                 committed: self.tip.last(),
                 applied: self.storage.applied(),
+                shard: 0,
             }),
         }
     }

@@ -188,8 +188,11 @@ impl Host {
             (FromStorage::Recovered { attachment, number, generation, replicas, dropped, records }, mode)
                 if attachment == io.shard(shard).link.attachment() =>
             {
-                let after_ms = io.now();
-                tracing::info!(shard, after_ms, groups = replicas.len(), "received the stored state from storaged");
+                // A request is repeated when storaged announces itself, because its predecessor may have consumed it.
+                if !stored.has_report(shard) {
+                    let after_ms = io.now();
+                    tracing::info!(shard, after_ms, groups = replicas.len(), "received the stored state from storaged");
+                }
                 match (stored.reported(shard, Report { number, generation, replicas, dropped, records }), mode) {
                     (Reported::Start(records), _) => self.start_bootstrap(&records),
                     (Reported::Restart(stopped), Mode::Raft(raft)) => {

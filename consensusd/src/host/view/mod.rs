@@ -308,6 +308,7 @@ fn local(replica: &Replica, status: &Status, leads: bool) -> LocalReplica {
         durable: replica.log().durable(),
         committed: status.committed,
         applied: status.applied,
+        shard: replica.thread().number(),
     }
 }
 

@@ -35,7 +35,9 @@ use futures::FutureExt;
 use futures::future::OptionFuture;
 use mareedb_config::Config;
 use mareedb_ipc::once::Sessions;
-use mareedb_ipc::{Cell, DaemonError, Doorbell, ExitCode, Gauge, Inheritance, Role, StatusPageWriter};
+use mareedb_ipc::{
+    Cell, DaemonError, Doorbell, ExitCode, Gauge, Inheritance, Role, StatusPageWriter, WithheldHeartbeats,
+};
 use router::Router;
 use server::middleware::{Api, Gate};
 use server::{ServerContext, admin_socket, serve};
@@ -193,6 +195,7 @@ async fn main_loop(
     let mut is_drained = false;
     let (mut leaders, mut last_view) = (0, None);
     let (mut last_reason, mut last_progress_us) = (None, 0);
+    let mut withheld = WithheldHeartbeats::new(router.config.server.hang_limit_ms);
     loop {
         let view = router.view();
         if view.as_ref().map(Arc::as_ptr) != last_view.as_ref().map(Arc::as_ptr) {
@@ -204,10 +207,16 @@ async fn main_loop(
         }
         let awake_us = router.pauses.check();
         // SUP-3: one hung worker or key exchange stops the heartbeats, but slow ones need not all be on time at once.
-        let progress_us = workers.slowest_progress_us()?.min(router.peers().tls.oldest_exchange_us());
+        let (exchange_us, exchange_thread) = router.peers().tls.oldest_exchange();
+        let progress_us = workers.slowest_progress_us()?.min(exchange_us);
         let are_on_time = Duration::from_micros(awake_us.saturating_sub(progress_us)) <= PUMP_TICK + TICK;
         if std::mem::replace(&mut last_progress_us, progress_us) != progress_us || are_on_time {
             status_page.heartbeat();
+            withheld.end();
+        } else {
+            withheld.record(|| {
+                if progress_us == exchange_us { exchange_thread.to_owned() } else { workers.slowest_name() }
+            });
         }
         // ONCE-2: connections that arrive after the stop are queued for the next gatewayd, which measures their wait
         // from this timestamp.

@@ -181,6 +181,12 @@ impl Workers {
         self.error.lock().take().map_or_else(|| Ok(times.min().unwrap_or(0)), Err)
     }
 
+    /// Returns the name of the worker whose loop has not run for the longest time.
+    pub(crate) fn slowest_name(&self) -> String {
+        let slowest = (0..self.workers.len()).min_by_key(|it| self.workers[*it].progress.0.load(Ordering::Relaxed));
+        format!("worker-{}", slowest.unwrap_or(0))
+    }
+
     /// Stops the workers, and then drops their tasks. No task can therefore observe that another one is gone.
     pub(crate) fn stop(&self) {
         self.stop.send_replace(true);

@@ -32,6 +32,7 @@ pub mod testing;
 mod topology;
 pub mod two_phase;
 pub mod wire;
+mod withheld;
 pub mod world;
 
 pub use backlog::Backlog;
@@ -52,3 +53,4 @@ pub use status::{
 };
 pub use status_page::{CELL_BYTES_MAX, Cell, Gauge, StatusPageReader, StatusPageWriter};
 pub use topology::{Channel, LinkId, RING_BYTES, RingSizes, Role, Topology, Waiter};
+pub use withheld::WithheldHeartbeats;

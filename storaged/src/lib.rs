@@ -23,7 +23,9 @@ pub mod verify;
 
 use exit::ExitReason;
 use mareedb_config::Config;
-use mareedb_ipc::{Channel, ExitCode, Gauge, Inheritance, RingError, Role, StatusPageWriter, Waiter};
+use mareedb_ipc::{
+    Channel, ExitCode, Gauge, Inheritance, RingError, Role, StatusPageWriter, Waiter, WithheldHeartbeats,
+};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use reported_revision::ReportedRevision;
@@ -116,6 +118,7 @@ struct Running {
     /// The threads of all readers.
     readers: Vec<JoinHandle<RingError>>,
     probes: Vec<reader::Probe>,
+    withheld: WithheldHeartbeats,
     watchdog: hangs::Watchdog,
     set: Arc<ShardSet>,
     signals: SignalFd,
@@ -194,6 +197,7 @@ fn start(
         shards,
         readers,
         probes,
+        withheld: WithheldHeartbeats::new(config.server.hang_limit_ms),
         watchdog: hangs::Watchdog::new(config),
         set,
         signals,
@@ -207,14 +211,25 @@ impl Running {
         let mut ready = false;
         loop {
             let has_turned = |shard: &ShardThread| shard.turns.load(Ordering::Relaxed) > shard.turns_seen;
-            let hung_readers = self.probes.iter_mut().map(reader::Probe::check).filter(|has_run| !has_run).count();
-            let has_hang = self.watchdog.finds_hang() || hung_readers > 0;
-            if self.status.is_recent() && !has_hang && self.shards.iter().all(has_turned) {
+            let have_run: Vec<bool> = self.probes.iter_mut().map(reader::Probe::check).collect();
+            let hung_reader = have_run.iter().position(|has_run| !has_run);
+            let has_hung_job = self.watchdog.finds_hang();
+            let is_recent = self.status.is_recent();
+            if is_recent && !has_hung_job && hung_reader.is_none() && self.shards.iter().all(has_turned) {
+                self.withheld.end();
                 self.shards.iter_mut().for_each(|shard| shard.turns_seen = shard.turns.load(Ordering::Relaxed));
                 self.status_page.heartbeat();
                 if !std::mem::replace(&mut ready, true) {
                     self.status_page.set(Gauge::Ready, 1);
                 }
+            } else if ready && !has_hung_job {
+                // The watchdog names the thread of a hung job itself.
+                let late_shard = self.shards.iter().find(|shard| !has_turned(shard));
+                self.withheld.record(|| match (hung_reader, late_shard) {
+                    (Some(number), _) => format!("reader-{number}"),
+                    (None, Some(shard)) => shard.handle.thread().name().unwrap_or_default().to_owned(),
+                    (None, None) => "show".to_owned(),
+                });
             }
             if let Some(exit_reason) = self.join_exited() {
                 return exit_reason;

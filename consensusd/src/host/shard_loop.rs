@@ -4,7 +4,7 @@ use super::events::Event;
 use crate::rt::{self, Thread};
 use crate::storage::log_link::LogLink;
 use crate::tasks::Spawner;
-use mareedb_ipc::{Channel, Doorbell, Inheritance, Receiver, RingError, Role};
+use mareedb_ipc::{Channel, Doorbell, Inheritance, Receiver, RingError, Role, WithheldHeartbeats};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -104,19 +104,30 @@ impl ShardLoop {
 }
 
 /// Detects whether one of the threads other than the first is hung.
-#[derive(Default)]
 pub(super) struct Watchdog {
     /// When the slowest loop had last run, as of the previous check.
     slowest: Option<Instant>,
+    withheld: WithheldHeartbeats,
 }
 
 impl Watchdog {
+    pub(super) fn new(hang_limit_ms: u64) -> Watchdog {
+        Watchdog { slowest: None, withheld: WithheldHeartbeats::new(hang_limit_ms) }
+    }
+
     /// SUP-3: returns whether all loops are on time, or the slowest has run since the previous call. Loops that are
     /// merely slow need not all be on time at once.
     pub(super) fn are_running(&mut self, shards: &[Shard]) -> bool {
-        let Some(slowest) = shards.iter().map(|shard| *shard.turned_at.lock()).min() else {
+        let Some((slowest, number)) = shards.iter().map(|shard| (*shard.turned_at.lock(), shard.thread.number())).min()
+        else {
             return true;
         };
-        self.slowest.replace(slowest) != Some(slowest) || rt::now() <= slowest + ShardLoop::TICK
+        let are_running = self.slowest.replace(slowest) != Some(slowest) || rt::now() <= slowest + ShardLoop::TICK;
+        if are_running {
+            self.withheld.end();
+        } else {
+            self.withheld.record(|| format!("groups-{number}"));
+        }
+        are_running
     }
 }

@@ -22,6 +22,33 @@ pub(super) struct KeyExchanges {
     jobs: OnceLock<Sender<Job>>,
     /// The time at which each thread started its key exchange, or [`IDLE`].
     started_us: OnceLock<Vec<Arc<AtomicU64>>>,
+    queue: Arc<Mutex<Queue>>,
+}
+
+/// The jobs that no thread has taken yet.
+#[derive(Default)]
+struct Queue {
+    length: usize,
+    /// The time at which the first job became the first, so that a long queue that moves does not appear hung.
+    moved_us: u64,
+}
+
+impl Queue {
+    fn push(&mut self) {
+        if self.length == 0 {
+            self.moved_us = uptime_us();
+        }
+        self.length += 1;
+    }
+
+    fn pop(&mut self) {
+        self.length -= 1;
+        self.moved_us = uptime_us();
+    }
+
+    fn waiting_since_us(&self) -> u64 {
+        if self.length == 0 { IDLE } else { self.moved_us }
+    }
 }
 
 impl KeyExchanges {
@@ -39,9 +66,12 @@ impl KeyExchanges {
         Ok(())
     }
 
-    /// Returns the start time of the oldest key exchange that is being computed, or `u64::MAX` if there is none.
+    /// Returns the time since which a key exchange has been computed or has been first in the queue, whichever is
+    /// earliest, or `u64::MAX` if there is none.
     pub(super) fn oldest_start_us(&self) -> u64 {
-        self.started_us.get().into_iter().flatten().map(|time| time.load(Ordering::Relaxed)).min().unwrap_or(IDLE)
+        let waiting_since_us = self.queue.lock().waiting_since_us();
+        let started = self.started_us.get().into_iter().flatten().map(|time| time.load(Ordering::Relaxed));
+        started.fold(waiting_since_us, u64::min)
     }
 
     /// Runs `work` in its turn, unless the caller has given up by then.
@@ -50,7 +80,10 @@ impl KeyExchanges {
             return Ok(work());
         };
         let (sender, result) = oneshot::channel();
+        let queue = self.queue.clone();
+        queue.lock().push();
         let job = move |started_us: &AtomicU64| {
+            queue.lock().pop();
             if !sender.is_closed() {
                 started_us.store(uptime_us(), Ordering::Relaxed);
                 let result = work();
@@ -67,6 +100,19 @@ impl KeyExchanges {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// SUP-3
+    #[test]
+    fn a_queue_is_timed_from_when_it_last_moved() {
+        let mut queue = Queue { length: 1, moved_us: 1 };
+        queue.push();
+        assert_eq!(queue.waiting_since_us(), 1);
+        let before_us = uptime_us();
+        queue.pop();
+        assert!((before_us..IDLE).contains(&queue.waiting_since_us()));
+        queue.pop();
+        assert_eq!(queue.waiting_since_us(), IDLE);
+    }
 
     /// SUP-3
     #[tokio::test]

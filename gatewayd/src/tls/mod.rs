@@ -126,9 +126,10 @@ impl Tls {
         self.node_exchanges.start("tls-nodes", 1)
     }
 
-    /// Returns the start time of the oldest key exchange that is being computed, or `u64::MAX` if there is none.
-    pub(crate) fn oldest_exchange_us(&self) -> u64 {
-        self.client_exchanges.oldest_start_us().min(self.node_exchanges.oldest_start_us())
+    /// Returns the time since which key exchanges have been stuck, or `u64::MAX`, and the name of their threads.
+    pub(crate) fn oldest_exchange(&self) -> (u64, &'static str) {
+        let clients = (self.client_exchanges.oldest_start_us(), "tls-clients");
+        clients.min((self.node_exchanges.oldest_start_us(), "tls-nodes"))
     }
 
     /// Sets the TLS mode and the cluster name.

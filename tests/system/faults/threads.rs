@@ -61,7 +61,11 @@ async fn live_13_a_leader_keeps_its_term_while_all_of_its_workers_are_blocked() 
 /// LIVE-13: stopped threads stand for a storm of handshakes that never ends.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn live_13_waiting_handshakes_delay_neither_connected_clients_nor_other_nodes() {
-    let testbed = healthy(test_cluster(3, "").protected_by(Protection::Tls)).await;
+    let testbed = test_cluster(3, "").protected_by(Protection::Tls);
+    for node in &testbed.cluster.nodes {
+        node.add_setting("server", "hang_limit_ms = 60000").unwrap();
+    }
+    let testbed = healthy(testbed).await;
     let leader = testbed.cluster.leader().await.unwrap();
     let (leader, follower) = (&testbed.cluster.nodes[leader], &testbed.cluster.nodes[(leader + 1) % 3]);
     let (mut connected, runtime) = (leader.client(), tokio::runtime::Handle::current());
@@ -77,6 +81,27 @@ async fn live_13_waiting_handshakes_delay_neither_connected_clients_nor_other_no
     put_ok(leader, "k", b"v").await;
 }
 
+fn assert_named_once(node: &Node, thread: &str) {
+    let log = fs::read_to_string(&node.log).unwrap();
+    assert_eq!(log.matches(&format!("the thread {thread} does not respond")).count(), 1, "{log}");
+}
+
+/// SUP-3
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sup_3_gatewayd_is_restarted_if_no_thread_starts_a_waiting_key_exchange() {
+    let testbed = healthy(test_cluster(1, "").protected_by(Protection::Tls)).await;
+    let node = &testbed.cluster.nodes[0];
+    let (pid, hung) = (node.daemon_pid("gatewayd").unwrap(), threads(node, "gatewayd", "tls-clients"));
+    let (mut client, runtime) = (node.client(), tokio::runtime::Handle::current());
+    while_stopped(&hung, || {
+        runtime.spawn(async move { drop(client.put("k", b"v").await) });
+        assert!(waitpid(hung[0], Some(WaitPidFlag::__WALL)).is_ok());
+    });
+    node.await_restart("gatewayd", pid, TIMEOUT).await.unwrap();
+    assert_named_once(node, "tls-clients");
+    put_ok(node, "k", b"v").await;
+}
+
 /// SUP-3
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sup_3_gatewayd_is_restarted_if_one_of_its_workers_hangs() {
@@ -88,18 +113,20 @@ async fn sup_3_gatewayd_is_restarted_if_one_of_its_workers_hangs() {
     // The next event of the stopped thread is its death.
     while_stopped(&workers[5..], || assert!(waitpid(workers[5], Some(WaitPidFlag::__WALL)).is_ok()));
     node.await_restart("gatewayd", pid, TIMEOUT).await.unwrap();
+    assert_named_once(node, "worker-5");
     put_ok(node, "k", b"v").await;
 }
 
 /// SUP-3
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sup_3_storaged_is_restarted_if_one_of_its_shards_or_readers_hangs() {
-    for name in ["shard-3", "reader-3"] {
+async fn sup_3_a_daemon_is_restarted_if_a_shard_a_reader_or_a_consensus_thread_hangs() {
+    for (daemon, name) in [("storaged", "shard-3"), ("storaged", "reader-3"), ("consensusd", "groups-2")] {
         let testbed = healthy(test_cluster(1, "")).await;
         let node = &testbed.cluster.nodes[0];
-        let (pid, hung) = (node.daemon_pid("storaged").unwrap(), threads(node, "storaged", name));
+        let (pid, hung) = (node.daemon_pid(daemon).unwrap(), threads(node, daemon, name));
         while_stopped(&hung, || assert!(waitpid(hung[0], Some(WaitPidFlag::__WALL)).is_ok()));
-        node.await_restart("storaged", pid, TIMEOUT).await.unwrap();
+        node.await_restart(daemon, pid, TIMEOUT).await.unwrap();
+        assert_named_once(node, name);
         put_ok(node, "k", b"v").await;
     }
 }

@@ -110,7 +110,7 @@ impl Host {
             requests: Requests::default(),
             io,
         };
-        let (watchdog, announcer) = (Watchdog::default(), Announcer::default());
+        let (watchdog, announcer) = (Watchdog::new(node.io.config.server.hang_limit_ms), Announcer::default());
         (Host { rings, first_shard, watchdog, events, node, mode, announcer }, other_shards)
     }
 

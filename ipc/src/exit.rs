@@ -14,7 +14,7 @@ pub enum ExitCode {
     Unavailable = 69,
     /// An internal invariant was violated.
     Internal = 70,
-    /// The system does not provide io_uring as configured.
+    /// The system does not provide io_uring or enough tasks for the configuration.
     OsUnfit = 71,
     /// The data directory cannot be created.
     CannotCreate = 73,
@@ -106,7 +106,7 @@ impl ExitCode {
             ExitCode::Usage => "invalid command-line arguments",
             ExitCode::Unavailable => "a port, address or certificate is unavailable",
             ExitCode::Internal => "internal error: an invariant was violated",
-            ExitCode::OsUnfit => "the system does not provide io_uring as configured",
+            ExitCode::OsUnfit => "the system does not provide io_uring or enough tasks for the configuration",
             ExitCode::CannotCreate => "cannot create the data directory",
             ExitCode::Io => "cannot create, read or write files",
             ExitCode::Locked => "the data directory is in use by another node",
@@ -134,7 +134,7 @@ impl ExitCode {
             ExitCode::Internal => {
                 "report the bug with the exit reason from the journal; the node restarts automatically"
             }
-            ExitCode::OsUnfit => "follow the error message, or set storage.io = \"threads\"",
+            ExitCode::OsUnfit => "follow the error message",
             ExitCode::CannotCreate => "check the path and permissions of server.data_dir",
             ExitCode::Io => "check server.data_dir and its file system; the error message has the details",
             ExitCode::Locked => "each node needs its own data directory: stop the other node or change server.data_dir",

@@ -1,7 +1,7 @@
 //! The `export` command, which writes the keys at a single revision. An output file appears only once it is complete.
 
-use super::FileFormat;
 use super::file::{csv, json};
+use super::{FileFormat, client_for_keys};
 use crate::failure::{Exit, Failure};
 use crate::kv::bytes_of;
 use crate::output;
@@ -10,7 +10,7 @@ use crate::progress::Progress;
 use crate::streams::{Destination, local, write_to};
 use clap::Args;
 use mareedb_api::{ErrorCode, v1};
-use mareedb_client::{Client, Connection, Repeat};
+use mareedb_client::{Connection, Repeat};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ffi::OsString;
@@ -89,7 +89,8 @@ impl Export {
         let is_csv = self
             .format
             .map_or(self.file.extension().is_some_and(|it| it.eq_ignore_ascii_case("csv")), |it| it == FileFormat::Csv);
-        let (path, client) = (&self.file, Client::from(connection).with_members().await?);
+        let path = &self.file;
+        let client = Box::pin(client_for_keys(connection, "An export needs read permission for its keys")).await?;
         let mut request = v1::RangeRequest {
             prefix: Some(bytes_of(&self.prefix)),
             at_unix_ms: self.at.unwrap_or(0),

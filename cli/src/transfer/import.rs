@@ -2,7 +2,7 @@
 //! replaces a key space.
 
 use super::file::{self, Entries, Entry};
-use super::{FileFormat, PassOptions, Space, etcd, replacement, snapshot};
+use super::{FileFormat, PassOptions, Space, client_for_keys, etcd, replacement, snapshot};
 use crate::failure::{Exit, Failure};
 use crate::kv::bytes_of;
 use crate::output::{self, Format, readable};
@@ -454,7 +454,8 @@ impl Import {
             let written = if self.dry_run { 0 } else { counts.keys };
             return self.report(total, Tally { written, expired: counts.expired, ..Tally::default() }, format);
         }
-        let client = &Client::from(connection).with_members().await?;
+        let client =
+            &Box::pin(client_for_keys(connection, "A plain import needs write permission for its keys")).await?;
         for entry in longest.iter().flatten() {
             match probe(client, entry).await {
                 Err(error) if is_invalid_request(&error) => {

@@ -126,10 +126,13 @@ pub(crate) fn verdict(input: &DiagnosticInput<'_>, view: &ClusterView) -> (Verdi
     }
 }
 
+const REPLACING_IMPORT: &str = "maree-db-cli import FILE --space native --replace";
+
 pub(super) fn awaiting_data() -> v1::Reason {
     finding("AWAITING_DATA", "requests for native keys fail until a restore has filled them (storage.await_data)")
         .with_summary("The cluster is waiting for its data", "Key-value requests fail with NOT_READY until then.")
         .with_command("Restore a backup, or remove storage.await_data:", "maree-db-cli restore FILE")
+        .with_command("To load an export instead:", REPLACING_IMPORT)
         .with_runbook("docs/backup.md")
 }
 
@@ -139,6 +142,7 @@ fn restoring() -> v1::Reason {
         .level(level::BAD)
         .with_summary("A restore is in progress", explanation)
         .with_command("If it was interrupted, resume it with the same file:", "maree-db-cli restore FILE")
+        .with_command("If it was an import, repeat that instead:", REPLACING_IMPORT)
         .with_runbook("docs/backup.md")
 }
 

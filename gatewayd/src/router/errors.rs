@@ -92,9 +92,18 @@ pub(crate) fn local_query_error(error: LocalQueryError) -> ApiError {
 
 pub(crate) fn restoring() -> ApiError {
     let reason = "a restore is in progress, and the cluster serves no other requests until it completes";
-    let remedy = "Wait for the restore to finish. If it was interrupted, resume it by running maree-db-cli restore FILE \
-         with the same file, or run restore --abandon to keep the data restored so far.";
+    let remedy = "Wait for the restore to finish. If it was interrupted, repeat its command: maree-db-cli restore \
+         FILE, or import FILE --space native --replace. To keep the data restored so far, run restore --abandon.";
     ApiError::new(ErrorCode::NotReady, reason).with_remedy(remedy)
+}
+
+/// Converts the error of a read whose revision this node chose. The client can repeat such a read unchanged.
+pub(crate) fn as_latest_read_error(error: ApiError) -> ApiError {
+    if error.code != ErrorCode::RevisionCompacted {
+        return error;
+    }
+    ApiError::new(ErrorCode::NotReady, "the keys were replaced, or their history was compacted, during the read")
+        .with_remedy("Retry the request. If it takes longer than storage.history_ms, read a smaller range.")
 }
 
 fn not_empty() -> ApiError {
@@ -173,7 +182,16 @@ pub(super) fn outcome_error(outcome: Outcome) -> ApiError {
         Outcome::Restoring => restoring(),
         Outcome::NotEmpty => not_empty(),
         // The text is replicated state and often a fragment, so it is completed here.
-        Outcome::Invalid { message } => ApiError::bad_request(format!("the request is invalid: {message}")),
+        Outcome::Invalid { message } => {
+            let error = ApiError::bad_request(format!("the request is invalid: {message}"));
+            match message.starts_with("the transaction reads more than") {
+                true => error.with_remedy(
+                    "Read fewer keys in the transaction, or set limit or keys_only on its ranges. To read more at one \
+                     revision, use a range read, which returns pages.",
+                ),
+                false => error,
+            }
+        }
         Outcome::Unsupported => ApiError::new(ErrorCode::Unsupported, "the command is not supported"),
         // A duplicate was applied and its outcome discarded, which can happen only after the deadline.
         Outcome::BelowLowWater => ApiError::new(

@@ -34,7 +34,7 @@ mod write;
 pub(crate) use authorize::{Authorized, KeyRequest, ReadKey};
 pub(crate) use await_data::{awaiting_data, awaiting_native_data};
 pub(crate) use disk_space::{WriteKind, is_low_disk};
-pub(crate) use errors::{as_read_error, lease_unknown, local_query_error, restoring};
+pub(crate) use errors::{as_latest_read_error, as_read_error, lease_unknown, local_query_error, restoring};
 pub(crate) use etcd::ReadFrom;
 pub(crate) use local_query::unexpected_response;
 pub(crate) use metadata::if_metadata_is_known;

@@ -1,7 +1,7 @@
 //! Reads ranges, and merges the pages that several partitions return for one.
 
 use super::stale_snapshot::Agreement;
-use super::{Authorized, Freshness, RETRY_DELAY, Router, is_outdated, outdated};
+use super::{Authorized, Freshness, RETRY_DELAY, Router, as_latest_read_error, is_outdated, outdated};
 use crate::auth::Caller;
 use crate::limits::admission::Kind;
 use bytes::Bytes;
@@ -59,6 +59,7 @@ impl Router {
                 RangePage { response, is_mixed: false, age }
             }),
         };
+        let found = found.map_err(|error| if query.revision().is_none() { as_latest_read_error(error) } else { error });
         permit.finish_read(&query, found, |page| page.response.revision.0, deadline).await
     }
 

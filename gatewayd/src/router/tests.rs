@@ -11,8 +11,8 @@ use mareedb_api::v1;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::gateway::{DiskTime, FromConsensus, ToConsensus, WriteSteps};
 use mareedb_ipc::wire::read::{ReadReply, SentReadCall};
-use mareedb_ipc::wire::stable::command::{Command, Op, OpResult, Outcome, Txn, TxnResult};
-use mareedb_ipc::wire::stable::forwarded::{ConsensusError, Query, ReadResponse};
+use mareedb_ipc::wire::stable::command::{Command, Item, Op, OpResult, Outcome, Txn, TxnResult};
+use mareedb_ipc::wire::stable::forwarded::{ConsensusError, Query, ReadError, ReadResponse};
 use mareedb_ipc::wire::stable::hello::NodeIdentity;
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryError, LocalQueryResponse, ReplicaStatus};
 use mareedb_ipc::wire::stable::log::KeyRange;
@@ -520,4 +520,51 @@ async fn an_isolated_node_serves_a_slow_bounded_staleness_read() {
         assert_eq!(page, (Ok(5), call_count));
         assert!(!node.router.read_indexes.has_failed());
     }
+}
+
+/// Counts keys with a reader that returns `pages` pages, and then reports that the revision has been compacted.
+async fn count_until_compacted(revision: u64, mut pages: usize) -> ErrorCode {
+    let mut node = TestNode::new(Config::default());
+    node.set_leaders(1, 1);
+    let mut storage = node._node.attach(Role::Storage);
+    let mut replies = storage.sender(Role::Gateway, Channel::Read(0));
+    let mut calls = storage.receiver(Role::Gateway, Channel::Read(0));
+    node.router.read_indexes.known.add(FIRST_DATA_GROUP, uptime_us() - 1_000_000, 5);
+    let services = node.services.clone();
+    let request = v1::RangeRequest { revision, max_staleness_ms: 3_600_000, ..Default::default() };
+    let mut count = Box::pin(services.kv.count(Caller::internal(), request));
+    loop {
+        if let std::task::Poll::Ready(response) = futures::poll!(count.as_mut()) {
+            return response.unwrap_err().code;
+        }
+        node.pump.turn().unwrap();
+        while let Some((SentReadCall { call, .. }, end)) = calls.try_recv().unwrap() {
+            calls.release(end);
+            let revision = Revision(1);
+            let (key, value, by) = (Bytes::from_static(b"k"), Bytes::new(), Default::default());
+            let item =
+                Item { key, value, create_revision: revision, mod_revision: revision, version: 1, by, expiry: None };
+            let page =
+                ReadResponse { items: vec![item], elections: Vec::new(), more: true, revision, applied_index: 5 };
+            let result = if pages > 0 { Ok(page) } else { Err(ReadError::Compacted { oldest: Revision(2) }) };
+            pages = pages.saturating_sub(1);
+            replies.try_send(&ReadReply::Keys { call: call.call, result }).unwrap().expect("the ring has free space");
+            replies.publish();
+        }
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+#[tokio::test]
+async fn only_a_read_that_names_a_revision_fails_as_compacted() {
+    for pages in [0, 1] {
+        assert_eq!(count_until_compacted(0, pages).await, ErrorCode::NotReady);
+        assert_eq!(count_until_compacted(1, pages).await, ErrorCode::RevisionCompacted);
+    }
+}
+
+#[test]
+fn a_transaction_that_reads_too_much_is_told_how_to_read_less() {
+    let message = "the transaction reads more than 1638400 bytes: nothing of it was done".into();
+    assert!(errors::outcome_error(Outcome::Invalid { message }).remedy.contains("Read fewer keys"));
 }

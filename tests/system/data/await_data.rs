@@ -7,6 +7,7 @@ use http::Method;
 use mareedb_client::{ErrorCode, prefix};
 use mareedb_testbed::cluster::Node;
 use std::cell::Cell;
+use std::time::{Duration, Instant};
 
 const AWAITING: &str = "[storage]\nawait_data = true\n";
 
@@ -38,7 +39,12 @@ async fn no_native_client_is_served_before_a_restore_has_filled_the_cluster() {
     }
     let node = &new.cluster.nodes[0];
     await_json(node, "/v1/cluster", |status| status["notices"].to_string().contains("AWAITING_DATA")).await;
+    assert!(run_ok(node, &["cluster", "status"]).contains("import FILE --space native --replace"));
+    let early = format!("{file}.early");
+    assert!(run(node, &["backup", &early], 1).contains("the backup would be empty"));
+    assert!(!std::path::Path::new(&early).exists());
     EtcdClient::new(node.etcd()).put("etcd", "is served").await.unwrap();
+    run_ok(node, &["backup", &early]);
 
     run_ok(node, &["restore", &file]);
     for node in &new.cluster.nodes {
@@ -71,6 +77,12 @@ async fn clients_see_all_keys_of_a_replacing_import_or_none() {
     assert!(run(node, &import[..5], 64).contains("needs a confirmation"));
     assert!(run_ok(node, &[&import[..5], &["--dry-run"]].concat()).contains("nothing was imported"));
     assert_awaits_data(node).await;
+    for command in [&["import", &file][..], &["import", &file, "--dry-run"], &["export"]] {
+        let started = Instant::now();
+        assert!(run(node, command, 1).contains("--space native --replace"));
+        assert!(started.elapsed() < Duration::from_secs(20), "{command:?} retried until its timeout");
+    }
+    assert!(run(node, &["restore", &file], 1).contains("--space native --replace"));
 
     let is_done = Cell::new(false);
     let mut command = std::process::Command::new(crate::support::cli_path());

@@ -78,11 +78,13 @@ async fn three_nodes_are_backed_up_under_load_and_restored_into_five() {
         () = halfway.notified() => {}
         _ = db.restore(&path, secret, mareedb_client::backup::Users::Restore, |_, _| halfway.notify_one()) => panic!("the restore finished before it could be interrupted"),
     }
-    assert!(cli(node, &["get", "a"]).1.contains("a restore is in progress"));
+    let (_, text) = cli(node, &["get", "a"]);
+    assert!(text.contains("a restore is in progress") && text.contains("--space native --replace"), "{text}");
     let deadline = Instant::now() + TIMEOUT;
     while !cli(node, &["cluster", "status"]).1.contains("RESTORING") {
         assert!(Instant::now() < deadline);
     }
+    assert!(cli(node, &["cluster", "status"]).1.contains("import FILE --space native --replace"));
     assert!(run_ok(node, &["restore", file, "--key-file", key_file]).contains("from an earlier run"));
     assert_eq!(items(&db, 0).await, expected);
     let (code, text) = cli(node, &["restore", file, "--key-file", key_file]);

@@ -314,6 +314,7 @@ async fn no_etcd_client_is_served_before_an_import_has_filled_the_cluster() {
     assert_awaits_data(&target).await;
     assert_snapshot_fails(node, "etcd.await_data").await;
     assert!(run_ok(node, &["cluster", "status"]).contains("etcd.await_data"));
+    assert!(crate::support::run(node, &["backup", "-"], 1).contains("waiting for its data (etcd.await_data)"));
     db.put("native", "is served").await.unwrap();
 
     drop(db.import_etcd(5, false).await.unwrap());

@@ -42,6 +42,8 @@ async fn auth_is_enabled_step_by_step_without_locking_users_out() {
     run_as_root(first, "auth close --power monitor");
     assert_fails(&mut command(first, "auth on"), "--reopen");
     assert_fails(&mut over_network("get shop/old"), "UNAUTHENTICATED");
+    let (code, text) = run(&mut command(first, "import -"), "key,value\nshop/new,v\n");
+    assert!(code == 1 && text.contains("import needs write permission"), "{text}");
     assert!(third.client().get("/metrics").await.unwrap().status.is_success());
     assert!(as_anna("get shop/old").1.contains("anna may not read or write keys"));
     assert_fails(

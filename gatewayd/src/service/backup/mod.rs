@@ -9,7 +9,7 @@ mod replace;
 use crate::auth::{Caller, ReadConsistency};
 use crate::limits::admission::Kind;
 use crate::limits::decoding::BACKUP_LIMIT;
-use crate::router::{PartitionRef, Router, awaiting_native_data, restoring, unexpected_response};
+use crate::router::{PartitionRef, Router, awaiting_data, awaiting_native_data, restoring, unexpected_response};
 use crate::service::auth::AuthService;
 use crate::service::cluster::ClusterAdmin;
 use crate::service::kv::KvService;
@@ -184,6 +184,24 @@ impl BackupService {
         }
     }
 
+    /// Rejects an empty backup if the cluster is still waiting for its data, so that no job records it as a success.
+    async fn check_no_data_awaited(&self, etcd_missing: bool, deadline: Instant) -> Result<(), ApiError> {
+        let mut filled = self.router.check_native_filled(deadline).await;
+        if filled.is_ok() && self.router.config.etcd.await_data && !etcd_missing && self.has_etcd(deadline).await? {
+            filled = self.router.check_etcd_filled(deadline).await;
+        }
+        filled.map_err(|error| {
+            let setting = match error {
+                _ if error == awaiting_native_data() => "storage.await_data",
+                _ if error == awaiting_data() || error == restoring() => "etcd.await_data",
+                _ => return error,
+            };
+            let reason = format!("the backup would be empty, because the cluster is waiting for its data ({setting})");
+            ApiError::new(ErrorCode::PreconditionFailed, reason)
+                .with_remedy("Check the endpoint. Restore or import the data first, or remove the setting.")
+        })
+    }
+
     /// Starts a backup by pinning a state that includes all previously acknowledged writes.
     pub(crate) async fn begin_backup(
         &self,
@@ -200,6 +218,9 @@ impl BackupService {
                 Err(error) => return Err(error),
             }
         };
+        if moment.data_bytes == 0 && etcd.is_none_or(|etcd| etcd.data_bytes == 0) {
+            self.check_no_data_awaited(etcd_missing, deadline).await?;
+        }
         Ok(v1::BackupMoment {
             partitions,
             etcd_missing,
@@ -460,8 +481,10 @@ impl BackupService {
 fn step_error(error: ApiError) -> ApiError {
     match error.code {
         _ if error == restoring() => {
-            ApiError::new(ErrorCode::PreconditionFailed, "a restore of another backup is in progress")
-                .with_remedy("Finish that restore, or abandon it with: maree-db-cli restore --abandon")
+            ApiError::new(ErrorCode::PreconditionFailed, "a restore of another backup is in progress").with_remedy(
+                "Repeat that restore, or that import with --space native --replace. To abandon it, run: \
+                     maree-db-cli restore --abandon",
+            )
         }
         _ if crate::router::is_low_disk(&error) => error.with_remedy("Grow the volumes, and run the restore again."),
         ErrorCode::QuotaExceeded => error.with_remedy("Raise storage.quota_bytes on all nodes, and restart them."),

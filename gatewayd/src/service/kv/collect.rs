@@ -1,9 +1,11 @@
 //! Reads a whole range into memory, for a request that has to sort its items.
 
+use super::range::is_latest;
 use super::{KvService, continue_at};
 use crate::auth::Caller;
 use crate::limits::memory::{ITEM_OVERHEAD_BYTES, SMALL_BYTES};
 use crate::limits::responses::{Charge, no_capacity};
+use crate::router::as_latest_read_error;
 use futures::FutureExt;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use prost::Message;
@@ -25,7 +27,8 @@ impl KvService {
         let (streams, bytes_max) = (&self.router.streams, self.router.budgets.sorts / 2);
         let (mut request, mut items, mut bytes, mut memory) = (range.clone(), Vec::new(), 0, None);
         loop {
-            let page = self.page_with_deadline(caller, &request, self.router.page_items(0), deadline).await?;
+            let page = self.page_with_deadline(caller, &request, self.router.page_items(0), deadline).await;
+            let page = page.map_err(|error| if is_latest(&range) { as_latest_read_error(error) } else { error })?;
             for item in page.items.into_iter().filter(&is_wanted) {
                 bytes += item.encoded_len() + ITEM_OVERHEAD_BYTES;
                 items.push(item);

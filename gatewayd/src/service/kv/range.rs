@@ -3,7 +3,7 @@
 use super::convert::{self, to_item};
 use super::{BOUND_BYTES_MAX, KvService, TXN_BOUND_BYTES_MAX, check_bounds, freshness};
 use crate::auth::Caller;
-use crate::router::{RangePage, unexpected_response};
+use crate::router::{RangePage, as_latest_read_error, unexpected_response};
 use bytes::Bytes;
 use mareedb_api::keys::{after_prefix, next_key};
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -88,6 +88,11 @@ pub(crate) fn continue_at(request: &mut v1::RangeRequest, revision: u64, mut nex
         mod_revision: sorted_by,
         ..v1::Item::default()
     });
+}
+
+/// Returns whether a request leaves the choice of the revision to the node.
+pub(super) fn is_latest(request: &v1::RangeRequest) -> bool {
+    request.revision == 0 && request.at_unix_ms == 0
 }
 
 /// See [`Page::next`].
@@ -186,9 +191,11 @@ impl KvService {
         let deadline = turn.deadline();
         (request.keys_only, request.order, request.after) = (true, v1::Order::Key.into(), None);
         let (mut count, mut mixed_revisions, mut first) = (0, false, None);
+        let is_latest = is_latest(&request);
         loop {
             let page = self.stored_page_in_turn(caller, &request, self.router.page_items(0), &mut turn).await.map_err(
                 |error| match count {
+                    _ if is_latest && error.code == ErrorCode::RevisionCompacted => as_latest_read_error(error),
                     1.. if Instant::now() >= deadline => ApiError::new(
                         error.code,
                         format!("the count timed out after {count} keys, before the end of the range"),

@@ -269,7 +269,10 @@ fn file_type_hint(header: &[u8]) -> &'static str {
         _ if header.get(16..20) == Some(&[0xed, 0xda, 0x0c, 0xed]) => {
             ": the file is an etcd snapshot; load it with maree-db-cli import FILE --space etcd"
         }
-        [b'{' | 0xef, ..] | [b'k', b'e', b'y', ..] => ": the file may be an export; load it with maree-db-cli import",
+        [b'{' | 0xef, ..] | [b'k', b'e', b'y', ..] => {
+            ": the file may be an export; load it with maree-db-cli import, and add --space native --replace if the \
+             cluster awaits data or such an import was interrupted"
+        }
         _ => "",
     }
 }

@@ -1,10 +1,11 @@
 //! Resolves the parts of transactions that a partition holds, without any help from their coordinators (ADR 70).
 
 use super::Proposals;
-use crate::replica::tickets::hold_timer::HoldTimer;
+use crate::replica::tickets::hold_timer::{HoldTimer, TICKET_INTERVAL_MAX};
 use crate::replica::tickets::long_holds::LongHolds;
 use crate::rt;
 use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Command, encode_command};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
@@ -12,6 +13,9 @@ use mareedb_ipc::wire::stable::two_phase::TxnId;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use std::sync::atomic::Ordering;
 use std::time::Instant;
+
+/// The most tickets that the timer waits for at once.
+const TICKETS_IN_FLIGHT_MAX: usize = 8;
 
 impl Proposals {
     /// Closes a revision, and returns the term in which this replica did so as the leader (PART-10).
@@ -63,9 +67,31 @@ impl Proposals {
             let is_busy = me.queue.lock().is_busy();
             if let Some(above) = timer.check(rt::now(), me.raft.holds().get(), is_busy) {
                 needs_ticket = false;
-                if let Err(error) = Box::pin(self.resolve_all(above)).await {
-                    tracing::debug!(group = %me.first_entry.group, %error, "failed to resolve holds");
-                }
+                self.resolve_on_time(&mut timer, above).await;
+            }
+        }
+    }
+
+    /// Resolves the holds, and keeps the timer running if that is slow. Between distant nodes, the end of an abandoned
+    /// hold would otherwise wait for several tickets in sequence.
+    async fn resolve_on_time(&self, timer: &mut HoldTimer, mut highest: Revision) {
+        let (me, mut in_flight) = (&self.0, FuturesUnordered::new());
+        in_flight.push(self.resolve_all(highest));
+        while !in_flight.is_empty() {
+            let ended = rt::timeout(TICKET_INTERVAL_MAX, in_flight.next()).await;
+            if let Ok(Some(Err(error))) = &ended {
+                tracing::debug!(group = %me.first_entry.group, %error, "failed to resolve holds");
+            }
+            let status = me.raft.holds().get();
+            if !in_flight.is_empty()
+                && in_flight.len() < TICKETS_IN_FLIGHT_MAX
+                && me.raft.leading_term().is_some()
+                && let Some(above) = timer.check(rt::now(), status, true)
+                && (above > highest || me.long_holds.lock().may_exist(status))
+            {
+                me.raft.wake();
+                highest = highest.max(above);
+                in_flight.push(self.resolve_all(above));
             }
         }
     }

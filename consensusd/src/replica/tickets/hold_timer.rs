@@ -12,7 +12,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// The interval to which that grows while the partition is active, and so gets its decisions with its batches.
 const ACTIVE_CHECK_INTERVAL_MAX: Duration = Duration::from_millis(20);
 /// The longest time between two tickets.
-const TICKET_INTERVAL_MAX: Duration = Duration::from_millis(100);
+pub(in crate::replica) const TICKET_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 pub(in crate::replica) struct HoldTimer {
     /// The partition's clock at the last check.

@@ -16,7 +16,7 @@ use mareedb_ipc::wire::gateway::{Deadline, ToConsensus};
 use mareedb_ipc::wire::stable::command::{Command, IdempotencyKey, Op, Outcome, encode_command};
 use mareedb_ipc::wire::stable::partition::PartitionAction;
 use mareedb_ipc::wire::stable::two_phase::{Decision, HOLD_MS};
-use mareedb_ipc::wire::{META_GROUP, Revision};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, Revision};
 use stage::{LAST, Stage, keys_of, sleep_ms};
 use std::rc::Rc;
 
@@ -225,9 +225,10 @@ async fn outlast_election_and_abandon_retry(stage: &mut Stage) -> Option<()> {
     let are_resolved = || !crate::holds::exist(cluster.nodes.iter());
     // The end of another abandoned hold would overtake these.
     stage.until(2 * HOLD_MS, are_resolved).await?;
-    let (start_ns, group) = (cluster.world.now_ns(), stage.group_of(LAST));
+    let start_ns = cluster.world.now_ns();
     let held = stage.hold(&slow, LONG_HOLDS).await?;
-    stage.replace_leader(group).await;
+    // The last partition has just been split, so its leader would stay for some seconds.
+    stage.replace_leader(FIRST_DATA_GROUP).await;
     sleep_ms(3 * HOLD_MS / 2).await;
     let outcome = stage.commit(&held).await;
     let took_ms = (cluster.world.now_ns() - start_ns) / 1_000_000;

@@ -156,6 +156,8 @@ faults! {
     CursorGoesBack,
     /// A restore does not advance the clock or the oldest revision (WATCH-5).
     RestoreKeepsClock,
+    /// A restored lease that had ended can be renewed (RESTORE-8).
+    RestoreRevivesLease,
     /// A lease expires at its original deadline even though it was renewed (LEASE-1).
     RenewalsIgnored,
     /// A lock's key keeps its fencing token when it is overwritten without its lease (LEASE-7).

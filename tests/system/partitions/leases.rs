@@ -4,6 +4,7 @@ use super::{client_at, run_ok};
 use crate::support::{TIMEOUT, healthy, metric, test_cluster};
 use futures::future::join_all;
 use mareedb_api::v1::{self, op::Op};
+use mareedb_client::backup::Writer;
 use mareedb_client::prefix;
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::json_u64;
@@ -97,6 +98,69 @@ async fn lease_11_an_end_that_races_with_other_requests_happens_once_and_spares_
     join_all((0..32).map(race)).await;
     for (keys, count) in [("x/", 0), ("y/", 32), ("z/", 0)] {
         assert_eq!(client.count(prefix(keys)).await.unwrap(), count, "LEASE-11: {keys}");
+    }
+}
+
+/// Returns the HTTP status of a request without a body.
+async fn status(node: &Node, method: http::Method, path: &str) -> u16 {
+    node.client().request(method, path, &[], Default::default(), TIMEOUT).await.unwrap().status.as_u16()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lease_8_a_lease_that_has_lost_some_of_its_keys_is_not_shown() {
+    let testbed = healthy(test_cluster(1, "")).await;
+    let (node, client) = (&testbed.cluster.nodes[0], client_at(&testbed.cluster.nodes[0]));
+    run_ok(node, &["partition", "split", "m"]);
+    let lease = grant(node, "10m");
+    for batch in 0..84 {
+        let puts = (0..100).map(|number| leased_put(format!("x/{batch}/{number}"), lease.parse().unwrap(), None));
+        puts.fold(client.txn(), |txn, put| txn.then(put)).await.unwrap();
+    }
+    let mut watch = client.watch(prefix("x/0/0")).await.unwrap();
+    let path = format!("/v1/leases/{lease}?timeout_ms=20000");
+    let reads = async {
+        timeout(TIMEOUT, watch.changes()).await.unwrap().unwrap();
+        tokio::join!(status(node, http::Method::GET, &path), node.get_json("/v1/leases?timeout_ms=20000"))
+    };
+    let (_, (found, listed)) = tokio::join!(revoke(node, &lease), reads);
+    assert_eq!(found, 404, "LEASE-8");
+    assert_eq!(listed.unwrap()["leases"].as_array().unwrap().len(), 0, "LEASE-8");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_8_a_lease_that_was_ending_in_the_backup_has_ended_after_the_restore() {
+    use v1::backup_record::{Lease, Record};
+    let testbed = healthy(test_cluster(1, "")).await;
+    let (node, client) = (&testbed.cluster.nodes[0], client_at(&testbed.cluster.nodes[0]));
+    let item = |key: &'static str| {
+        let (create_revision, mod_revision, version) = (9, 9, 1);
+        Record::Item(v1::Item {
+            key: key.into(),
+            create_revision,
+            mod_revision,
+            version,
+            lease: 7,
+            ..Default::default()
+        })
+    };
+    let records = [Record::Lease(Lease { lease: 7, ttl_ms: 600_000, by: String::new() }), item("a"), item("x")];
+    let records = records.map(|record| v1::BackupRecord { record: Some(record), left_ms: 0 }).into();
+    let moment = v1::BackupMoment { id: vec![1; 16].into(), ..Default::default() };
+    let mut writer = Writer::new(tempfile::NamedTempFile::new().unwrap(), &moment, None).unwrap();
+    writer.page(&v1::BackupPage { records, ..Default::default() }).unwrap();
+    let (file, _) = writer.finish().unwrap();
+    for is_split in [false, true] {
+        if is_split {
+            run_ok(node, &["partition", "split", "m"]);
+        }
+        let revoked = grant(node, "10m");
+        assert_eq!(put_with(node, "x", &revoked).await, 200);
+        revoke(node, &revoked).await;
+        let text = run_ok(node, &["restore", file.path().to_str().unwrap(), "--replace", "--yes"]);
+        assert!(text.contains("0 native keys, 0 leases"), "{text}");
+        assert_eq!(put_with(node, "y", "7").await, 404, "RESTORE-8");
+        assert_eq!(status(node, http::Method::POST, "/v1/leases/7/keep-alive").await, 404, "RESTORE-8");
+        assert_eq!(client.count(prefix("")).await.unwrap(), 0, "RESTORE-8");
     }
 }
 

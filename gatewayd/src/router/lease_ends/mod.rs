@@ -21,9 +21,12 @@ use mareedb_ipc::wire::stable::local_query::{Filter, LocalQueryKind};
 use mareedb_ipc::wire::stable::shared_lease::{ClosedKeys, Ending, LeaseStep, SharedLease};
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_planted::planted;
-use std::collections::BTreeMap;
-use tokio::time::{Instant, timeout_at};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
 
+/// The interval at which a request checks whether others have ended the closed leases.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The end of a range that lies in the first partition, wherever the boundaries are. It contains no key.
 const LOWEST_KEY: &[u8] = &[0];
 
@@ -45,13 +48,47 @@ fn adopted_by(partition: &PartitionRef, leases: &[&SharedLease]) -> Vec<u64> {
     leases.iter().filter(|lease| is_adopted(lease)).map(|lease| lease.id).collect()
 }
 
-fn waits_for_partition(lease: u64, error: ApiError) -> ApiError {
-    let error = as_read_error(error);
-    let message = format!("lease {lease} is ending, and waits for a partition that has its keys: {}", error.message);
-    ApiError { message, ..error }
-}
-
 impl Router {
+    /// Returns whether a group is down that the end of a lease may need.
+    fn may_block_ends(&self) -> bool {
+        self.view().is_some_and(|view| view.groups.iter().any(|group| !group.id.is_etcd() && self.is_down(group.id)))
+    }
+
+    /// Explains why a request has not seen the end of a closed lease.
+    fn incomplete_end(&self, lease: u64, error: ApiError) -> ApiError {
+        let error = as_read_error(error);
+        if self.may_block_ends() {
+            let message =
+                format!("lease {lease} is ending, and waits for a partition that has its keys: {}", error.message);
+            return ApiError { message, ..error };
+        }
+        let message = format!("lease {lease} is ending, and the deletion of its keys is still in progress");
+        match error.code {
+            ErrorCode::NoQuorum => ApiError { message, ..error }
+                .with_remedy("Retry with a longer timeout. If this persists, see maree-db-cli cluster status."),
+            _ => ApiError { message: format!("{message}: {}", error.message), ..error },
+        }
+    }
+
+    /// Waits until the first closed leases from id `from` on have ended. Gives up at `until`, after an error, and while
+    /// a group is down (PART-9).
+    pub(crate) async fn await_closed_leases(&self, from: u64, until: Instant) {
+        let closed = || async move {
+            let query = LocalQueryKind::EndingLeases { from };
+            let page = self.shared_leases(query, ReadConsistency::Linearizable, until).await.unwrap_or_default();
+            BTreeSet::from_iter(page.into_iter().map(|lease| lease.id))
+        };
+        let wait = async {
+            let first = closed().await;
+            let mut is_waiting = !first.is_empty();
+            while is_waiting {
+                sleep(POLL_INTERVAL).await;
+                is_waiting = !closed().await.is_disjoint(&first);
+            }
+        };
+        let _ = timeout_at(until, self.unless(|| self.may_block_ends(), wait)).await;
+    }
+
     /// Calls [`Router::await_end_of_lease`] for the leases that may have caused a transaction's rejection.
     pub(super) async fn await_ends_of_leases(&self, txn: &Txn, deadline: Instant) -> Result<(), ApiError> {
         let revoked = txn.ops().filter_map(|op| if let Op::Revoke { lease } = op { Some(*lease) } else { None });
@@ -83,10 +120,10 @@ impl Router {
                 Ok(turn) => return self.end_lease(lease, deadline).await.map(|_| turn.complete()),
                 Err(other) => other,
             };
-            let _place = self.wait_for_any_leader().map_err(|error| waits_for_partition(lease.id, error))?;
+            let _place = self.wait_for_any_leader().map_err(|error| self.incomplete_end(lease.id, error))?;
             let Ok(ended) = timeout_at(deadline, other.changed()).await else {
                 let error = ApiError::new(ErrorCode::NoQuorum, "its end did not complete in time");
-                return Err(waits_for_partition(lease.id, error));
+                return Err(self.incomplete_end(lease.id, error));
             };
             if ended.is_ok() {
                 return Ok(());
@@ -142,7 +179,7 @@ impl Router {
     async fn end_lease(&self, lease: SharedLease, deadline: Instant) -> Result<Revision, ApiError> {
         let (id, ending) = (lease.id, lease.ending.clone().unwrap_or(Ending::Expired));
         let ended_at = Box::pin(self.end_leases(&[lease], &ending, Runner::Request, deadline)).await;
-        ended_at.map_err(|error| waits_for_partition(id, error))
+        ended_at.map_err(|error| self.incomplete_end(id, error))
     }
 
     /// Ends closed leases, and returns the revision at which the last one has ended.
@@ -252,6 +289,18 @@ mod tests {
         node.consensus_sends(&FromConsensus::View(Box::new(view)));
         let result = tokio::time::timeout(OVERTIME / 2, ending).await.expect("PART-9");
         assert!(result.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_timeout_blames_a_partition_only_while_a_group_is_down() {
+        for (is_down, expected) in [(false, "its keys is still in progress"), (true, "waits for a partition")] {
+            let (mut node, mut view) = (TestNode::new(Default::default()), split_view());
+            view.groups.iter_mut().for_each(|group| group.replicas = vec![(ReplicaId(1), NodeId(1), true)]);
+            view.groups[2].leader = view.groups[2].leader.filter(|_| !is_down);
+            node.consensus_sends(&FromConsensus::View(Box::new(view)));
+            let error = node.router.incomplete_end(7, ApiError::new(ErrorCode::OutcomeUnknown, "late"));
+            assert!(error.message.contains(expected), "{error}");
+        }
     }
 
     #[tokio::test]

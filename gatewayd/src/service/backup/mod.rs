@@ -14,6 +14,7 @@ use crate::service::auth::AuthService;
 use crate::service::cluster::ClusterAdmin;
 use crate::service::kv::KvService;
 use crate::service::kv::convert::to_item;
+use crate::service::lease::expire_due;
 use crate::service::watch::check_cluster;
 use bytes::Bytes;
 use mareedb_api::v1::backup_record;
@@ -34,7 +35,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// The polling interval, and so the longest delay before a restore appears in the status.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -352,6 +353,11 @@ impl BackupService {
         }
         let mut response =
             self.write_restore_step(caller, &Op::Restore(Box::new(step)), deadline).await.map_err(step_error)?;
+        if response.whole {
+            let until = replace::halfway(deadline);
+            // The restore is complete, and the leader ends whatever this leaves.
+            let _ = timeout_at(until, Box::pin(self.end_restored_leases(until))).await;
+        }
         if is_start && !response.whole {
             if response.records == 0 {
                 response.pending = self.create_layout(&moment.partitions, deadline).await?;
@@ -366,6 +372,18 @@ impl BackupService {
             }
         }
         Ok(response)
+    }
+
+    /// RESTORE-8: ends the leases that were ending in the backup, before clients are told that they can return.
+    async fn end_restored_leases(&self, until: Instant) {
+        let first = self.router.partition_of(b"");
+        let status = self.router.status_of(&first, ReadConsistency::Linearizable, until).await;
+        if status.is_ok_and(|it| it.leases > 0 && it.due_ms.is_some_and(|due_ms| due_ms <= it.clock_ms)) {
+            expire_due(&self.router, &first, drop).await;
+        }
+        if self.router.uses_tickets() {
+            self.router.await_closed_leases(0, until).await;
+        }
     }
 
     /// Applies a restore step. The state machine first removes any data left by an abandoned restore, which may take

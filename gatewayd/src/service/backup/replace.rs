@@ -15,8 +15,11 @@ use mareedb_planted::planted;
 use std::sync::Arc;
 use tokio::time::Instant;
 
+/// The number of leases that one query counts.
+const LEASES_PER_PAGE: u32 = 4_096;
+
 /// Returns the time at which half of the time until `deadline` is over.
-fn halfway(deadline: Instant) -> Instant {
+pub(super) fn halfway(deadline: Instant) -> Instant {
     deadline - deadline.saturating_duration_since(Instant::now()) / 2
 }
 
@@ -58,13 +61,28 @@ impl BackupService {
             }
             Target::Etcd | Target::EtcdImport => self.count_etcd_keys(halfway(deadline)).await,
         };
+        let leases = match target {
+            Target::Native if !status.is_restoring => self.count_native_leases(halfway(deadline)).await,
+            _ => None,
+        };
         Ok(v1::KeySpaceContents {
             keys,
-            leases: status.leases,
+            leases: leases.unwrap_or(status.leases),
             revision: status.revision.0,
             unfinished: status.is_restoring,
             boundaries: later.into_iter().map(|(partition, _)| partition.range.start).collect(),
         })
+    }
+
+    /// Counts the leases that have not ended. The first partition's own count includes those that it only remembers.
+    async fn count_native_leases(&self, deadline: Instant) -> Option<u64> {
+        let (mut count, mut from) = (0, 0);
+        loop {
+            let page = self.router.leases_from(from, LEASES_PER_PAGE, ReadConsistency::Linearizable, deadline);
+            let page = page.await.ok()?;
+            let Some(last) = page.last() else { return Some(count) };
+            (count, from) = (count + page.len() as u64, last.id.checked_add(1)?);
+        }
     }
 
     async fn count_etcd_keys(&self, deadline: Instant) -> Option<u64> {

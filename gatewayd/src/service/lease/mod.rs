@@ -35,8 +35,8 @@ fn to_lease(lease: &LeaseStatus) -> v1::Lease {
 
 fn revocation_pending(cause: ApiError) -> ApiError {
     ApiError::new(ErrorCode::OutcomeUnknown, cause.message).with_remedy(
-        "The revocation is recorded, and completes by itself once that partition is available. See maree-db-cli \
-         cluster status.",
+        "The revocation is recorded, and completes by itself. If the lease stays listed, see maree-db-cli cluster \
+         status.",
     )
 }
 
@@ -125,7 +125,10 @@ impl LeaseService {
         self.router.allow_lease(caller, lease, LeaseUse::Inspect, deadline).await?;
         let _slot = self.router.admit(Kind::Other)?;
         let (mut keys, more) = self.keys_of_lease(lease, ReadConsistency::Linearizable, deadline).await?;
-        // LEASE-11: if its end has deleted keys before they were read, the first partition has applied that by now.
+        // LEASE-11: if its end has deleted keys before they were read, the first partition has closed it by now.
+        if self.router.uses_tickets() {
+            self.router.await_end_of_lease(lease, deadline).await?;
+        }
         let status = self.live_lease(lease, deadline).await?;
         // ACCESS-2: the reads may have waited.
         let grant =
@@ -144,6 +147,9 @@ impl LeaseService {
         self.router.allow_keys(caller, "leases", Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
         let _slot = self.router.admit(Kind::Other)?;
         if self.router.uses_tickets() {
+            // LEASE-8: a closed lease can be left out only once it has ended. Some time must remain for the list.
+            let until = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
+            self.router.await_closed_leases(request.after.saturating_add(1), until).await;
             // LEASE-11: a transaction may have ended a lease.
             self.router.finish_transactions(&[(Bytes::new(), Bytes::from_static(&[0]))], deadline).await?;
         }

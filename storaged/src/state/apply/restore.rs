@@ -17,7 +17,7 @@ use crate::state::keys;
 use crate::state::records::{self, EtcdState, Restore, StateRecord, Version};
 use mareedb_config::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, TTL_MS_MAX};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, PARTITION_LEVEL};
+use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, PARTITION_LEVEL, SCALE_LEVEL};
 use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
 use mareedb_planted::planted;
 use std::collections::BTreeSet;
@@ -312,6 +312,19 @@ fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyCont
     Ok(())
 }
 
+/// Returns whether a lease that has no time left is restored as ending.
+fn restores_ends(state: &StateRecord) -> bool {
+    state.level >= SCALE_LEVEL && state.etcd.is_none()
+}
+
+/// Returns whether a restored key can keep its lease.
+fn can_attach(batch: &Batch, lease: u64) -> Result<bool, StoreError> {
+    Ok(match restores_ends(&batch.state) && batch.state.partition.owns_leases() {
+        true => batch.get(&keys::lease(lease))?.is_some(),
+        false => expiry::live_lease(batch, lease)?.is_some(),
+    })
+}
+
 /// Adds a valid record, which must not exist yet.
 pub(super) fn add(batch: &mut Batch, record: &Record, context: &ApplyContext) -> Result<(), StoreError> {
     match record {
@@ -326,7 +339,7 @@ pub(super) fn add(batch: &mut Batch, record: &Record, context: &ApplyContext) ->
                     return Err(error);
                 }
                 // A key without its lease expires shortly after the restore.
-                if expiry.lease != 0 && expiry::live_lease(batch, expiry.lease)?.is_none() {
+                if expiry.lease != 0 && !can_attach(batch, expiry.lease)? {
                     (expiry.lease, expiry.due_ms) = (0, 0);
                 }
                 (expiry.due_ms, expiry.unix_ms) = match expiry.lease {
@@ -345,7 +358,10 @@ pub(super) fn add(batch: &mut Batch, record: &Record, context: &ApplyContext) ->
             write::restore(batch, &item.key, &version);
         }
         Record::Lease { id, ttl_ms, remaining_ms, by: user } => {
-            expiry::add_lease(batch, *id, *ttl_ms, *remaining_ms, user.clone(), context)?
+            expiry::add_lease(batch, *id, *ttl_ms, *remaining_ms, user.clone(), context)?;
+            if *remaining_ms == 0 && restores_ends(&batch.state) {
+                expiry::end_restored(batch, *id)?;
+            }
         }
         Record::IdempotencyKey { key, fingerprint, outcome } => {
             dedup::restore_key(batch, key, *fingerprint, outcome, context)?

@@ -223,7 +223,9 @@ pub(super) fn begin_ending(batch: &mut Batch, id: u64, lease: &Lease, ending: En
     unschedule_check(batch, id, lease);
     add_due(batch, ENDING_MS, Due::Lease(id));
     let sharing = Some(Sharing::Ending(batch.state.clock, adopters, ending));
-    batch.put(keys::lease(id), &Lease { check_ms: ENDING_MS, sharing, ..lease.clone() })?;
+    // Reads must not promise the rest of a revoked lease's TTL.
+    let unix_ms = lease.unix_ms.min(batch.state.clock.unix_ms());
+    batch.put(keys::lease(id), &Lease { unix_ms, check_ms: ENDING_MS, sharing, ..lease.clone() })?;
     Ok(true)
 }
 

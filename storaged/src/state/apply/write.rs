@@ -127,6 +127,11 @@ impl WriteSet {
             || self.superseded_bytes >= self.limits.value_bytes
     }
 
+    /// Returns the number of further writes after which the entry [is full](Self::is_full) at the latest.
+    pub(super) fn remaining_keys(&self) -> usize {
+        self.limits.keys.saturating_sub(self.writes.len())
+    }
+
     /// Returns whether further deletes should be bulk deletes. This does not affect any outcome.
     pub(super) fn is_large(&self) -> bool {
         self.writes.len() >= if cfg!(test) { 4 } else { 4096 } || self.key_bytes + self.superseded_bytes >= 4 << 20

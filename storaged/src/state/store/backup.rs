@@ -50,7 +50,7 @@ fn record(key: &[u8], value: &Bytes, state: &StateRecord, point: &BackupPoint) -
     Ok(match key[0] {
         b'l' if !state.partition.owns_leases() => None,
         b'l' => {
-            // An expired or revoked lease is restored briefly, unless all of its keys were gone.
+            // RESTORE-8: an expired or revoked lease that may still have keys is recorded with no time left.
             let lease: Lease = records::read(value)?;
             if matches!(lease.sharing, Some(records::Sharing::Committed(at)) if at <= point.revision) {
                 return Ok(None);

@@ -208,6 +208,18 @@ pub(in crate::state::apply) fn add_lease(
     Ok(())
 }
 
+/// RESTORE-8: starts the end of a restored lease that has no time left, which is how a backup records one that was
+/// ending. Its keys are still restored, and expire once the restore is complete.
+pub(in crate::state::apply) fn end_restored(batch: &mut Batch, id: u64) -> Result<(), StoreError> {
+    planted!(RestoreRevivesLease => return Ok(()));
+    let Some(lease) = live_lease(batch, id)? else { return Ok(()) };
+    if !shared_leases::begin_ending(batch, id, &lease, Ending::Expired)? {
+        let now_ms = batch.state.extension.clock_ms;
+        check_again(batch, id, Lease { has_expired: Some(true), ..lease }, now_ms)?;
+    }
+    Ok(())
+}
+
 /// Renews leases. Log order decides (LEASE-1): a renewal succeeds, however late, unless the lease's expiry or
 /// revocation is already logged.
 pub(in crate::state::apply) fn renew(
@@ -345,6 +357,22 @@ fn check_again(batch: &mut Batch, id: u64, lease: Lease, check_ms: u64) -> Resul
     Ok(true)
 }
 
+/// Returns whether an entry's earlier writes leave too few for the keys of a native lease and their puts. The lease then
+/// waits for the next entry, so that it is divided among revisions only if it is too large for one.
+fn is_crowded_out(batch: &Batch, id: u64) -> Result<bool, StoreError> {
+    if batch.state.level < TICKET_LEVEL || batch.state.etcd.is_some() || batch.written.is_empty() {
+        return Ok(false);
+    }
+    let (all, room, mut writes) = (keys::leased(id, b""), batch.written.remaining_keys(), 0);
+    let mut count = || {
+        writes += 1;
+        writes <= room
+    };
+    batch.scan(all.clone(), after_prefix(&all), |_, _| Ok(count()))?;
+    expiry_targets::visit_sources(batch, id, |_, _| count())?;
+    Ok(writes > room)
+}
+
 /// Checks a lease whose `x` pair is due. Returns `false` if the next entry must check it again.
 pub(super) fn check_lease(batch: &mut Batch, id: u64, history_bytes_max: Option<u64>) -> Result<bool, StoreError> {
     let Some(mut lease) = batch.read::<Lease>(&keys::lease(id))? else {
@@ -378,6 +406,9 @@ pub(super) fn check_lease(batch: &mut Batch, id: u64, history_bytes_max: Option<
     }
     if lease.has_expired.is_none() && shared_leases::begin_ending(batch, id, &lease, Ending::Expired)? {
         return Ok(true);
+    }
+    if lease.has_expired.is_none() && is_crowded_out(batch, id)? {
+        return Ok(false);
     }
     // TXN-2: the lease makes way for other expiries while one of its keys is held.
     if !is_awaited(batch, &lease) && conflicts::check_ending(batch, id)?.is_some() {

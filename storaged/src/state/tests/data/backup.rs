@@ -298,3 +298,26 @@ fn sorted_step_is_rejected_only_if_one_of_its_keys_exists() {
     }
     assert!(has_restored(&apply(&mut harness, step(2, &records(&["a", "l", "z"]), true)), 5, true));
 }
+
+#[test]
+fn restore_8_a_lease_without_time_left_is_not_revived() {
+    let mut harness = Harness::new();
+    harness.raise(mareedb_ipc::wire::stable::command::SCALE_LEVEL);
+    let lease = |id, remaining_ms| Record::Lease { id, ttl_ms: 60_000, remaining_ms, by: String::new() };
+    let leased =
+        |key, lease| Record::Item(Item { expiry: Some(Box::new(Expiry { lease, ..Expiry::default() })), ..item(key) });
+    let records = [lease(1, 0), lease(2, 1), leased("ended", 1), leased("live", 2)];
+    assert!(has_restored(&apply(&mut harness, step(0, &records, true)), 4, true));
+    let Outcome::Done(renewed) = harness.run_unmodelled(0, None, Op::Renew { leases: vec![1, 2] }) else { panic!() };
+    assert_eq!(renewed.results, [OpResult::Renew { ttls_ms: vec![0, 60_000] }], "RESTORE-8");
+    let attach = expiry::expiring("new", KeyLifetime::Lease(1));
+    assert_eq!(harness.run_unmodelled(0, None, attach), Outcome::LeaseUnknown { lease: 1 }, "RESTORE-8");
+    harness.run_unmodelled(0, None, Op::ExpireDue);
+    assert_eq!(Vec::from_iter(read_all(&harness.store, None).unwrap().items.into_iter().map(|it| it.key)), ["live"]);
+    assert_eq!(harness.status().leases, 1);
+}
+
+#[test]
+fn restore_8_test_detects_planted_fault() {
+    assert_detects(Fault::RestoreRevivesLease, restore_8_a_lease_without_time_left_is_not_revived);
+}

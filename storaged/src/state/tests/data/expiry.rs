@@ -2,7 +2,7 @@
 
 use super::reference::KEYS_PER_ENTRY_MAX;
 use super::*;
-use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
+use mareedb_ipc::wire::stable::command::{PARTITION_LEVEL, SCALE_LEVEL};
 use mareedb_ipc::wire::stable::local_query::LeaseStatus;
 
 /// A TTL of 1,000 ms plus the grace period.
@@ -107,6 +107,35 @@ fn lease_is_invalid_while_its_keys_are_removed_in_batches() {
         let page = changes::page(&harness, &query, 1 << 20).unwrap();
         let kinds: Vec<_> = page.changes.iter().map(|it| it.kind).collect();
         assert_eq!(kinds, [ChangeKind { is_deletion: true, is_expiry: !is_revoked }]);
+    }
+}
+
+#[test]
+fn from_level_5_a_lease_that_does_not_fit_waits_for_the_next_entry() {
+    // The second lease needs three writes, one of which is a put.
+    let cases: [(u32, usize, &[&str]); 3] =
+        [(PARTITION_LEVEL, 2, &["target", "y"]), (SCALE_LEVEL, 2, &["x", "y"]), (SCALE_LEVEL, 3, &["target"])];
+    for (level, room, left) in cases {
+        let mut harness = Harness::new();
+        harness.raise(level);
+        let mut run = |elapsed_ms, op| match harness.run_unmodelled(elapsed_ms, None, op) {
+            Outcome::Done(done) => done.revision.0,
+            other => panic!("{other:?}"),
+        };
+        let [large, small] = [(); 2].map(|()| KeyLifetime::Lease(run(0, Op::Grant { ttl_ms: 1_000 })));
+        for number in room..KEYS_PER_ENTRY_MAX {
+            run(0, expiring(format!("a/{number}"), large));
+        }
+        let on_expiry = Some(Box::new(OnExpiry { key: "target".into(), value: None }));
+        run(0, Op::PutExpiring { key: "x".into(), value: "v".into(), lifetime: small, on_expiry });
+        run(0, expiring("y", small));
+        run(LIFETIME_MS, Op::ExpireDue);
+        let keys = |harness: &Harness| {
+            Vec::from_iter(read_all(&harness.store, None).unwrap().items.into_iter().map(|item| item.key))
+        };
+        assert_eq!(keys(&harness), left, "level {level}");
+        harness.run_unmodelled(0, None, Op::ExpireDue);
+        assert_eq!(keys(&harness), ["target"]);
     }
 }
 

@@ -186,7 +186,7 @@ pub(super) fn outcome_error(outcome: Outcome) -> ApiError {
             let error = ApiError::bad_request(format!("the request is invalid: {message}"));
             match message.starts_with("the transaction reads more than") {
                 true => error.with_remedy(
-                    "Read fewer keys in the transaction, or set limit or keys_only on its ranges. To read more at one \
+                    "Read fewer keys in the transaction, or set a lower limit on its ranges. To read more at one \
                      revision, use a range read, which returns pages.",
                 ),
                 false => error,

@@ -523,21 +523,23 @@ async fn an_isolated_node_serves_a_slow_bounded_staleness_read() {
 }
 
 /// Counts keys with a reader that returns `pages` pages, and then reports that the revision has been compacted.
-async fn count_until_compacted(revision: u64, mut pages: usize) -> ErrorCode {
+async fn count_until_compacted(revision: u64, mut pages: usize) -> ApiError {
     let mut node = TestNode::new(Config::default());
     node.set_leaders(1, 1);
     let mut storage = node._node.attach(Role::Storage);
     let mut replies = storage.sender(Role::Gateway, Channel::Read(0));
     let mut calls = storage.receiver(Role::Gateway, Channel::Read(0));
-    node.router.read_indexes.known.add(FIRST_DATA_GROUP, uptime_us() - 1_000_000, 5);
     let services = node.services.clone();
-    let request = v1::RangeRequest { revision, max_staleness_ms: 3_600_000, ..Default::default() };
+    let request = v1::RangeRequest { revision, ..Default::default() };
     let mut count = Box::pin(services.kv.count(Caller::internal(), request));
     loop {
         if let std::task::Poll::Ready(response) = futures::poll!(count.as_mut()) {
-            return response.unwrap_err().code;
+            return response.unwrap_err();
         }
         node.pump.turn().unwrap();
+        if let Some(ToConsensus::ReadIndex { call, .. }) = node.consensus.receive() {
+            node.consensus_sends(&FromConsensus::ReadIndex { call, result: Ok(5) });
+        }
         while let Some((SentReadCall { call, .. }, end)) = calls.try_recv().unwrap() {
             calls.release(end);
             let revision = Revision(1);
@@ -558,8 +560,10 @@ async fn count_until_compacted(revision: u64, mut pages: usize) -> ErrorCode {
 #[tokio::test]
 async fn only_a_read_that_names_a_revision_fails_as_compacted() {
     for pages in [0, 1] {
-        assert_eq!(count_until_compacted(0, pages).await, ErrorCode::NotReady);
-        assert_eq!(count_until_compacted(1, pages).await, ErrorCode::RevisionCompacted);
+        let latest = count_until_compacted(0, pages).await;
+        assert!(latest.code == ErrorCode::NotReady && latest.message.contains("during the read"), "{latest:?}");
+        let named = count_until_compacted(1, pages).await;
+        assert_eq!(named.code, ErrorCode::RevisionCompacted, "{named:?}");
     }
 }
 

@@ -14,7 +14,9 @@ const NULLABLE_BY_ANY_OF: [&str; 9] =
 const LATER_FIELDS: &[(&str, &[&str])] = &[
     ("Checkpoint", &["partitions"]),
     ("ClusterStatus", &["notices"]),
+    ("Daemon", &["threads"]),
     ("Disk", &["io", "io_reason", "encrypted"]),
+    ("LocalReplica", &["shard"]),
     ("NodeStatus", &["security"]),
     ("Overview", &["votes", "etcd"]),
     ("PartitionList", &["etcd"]),

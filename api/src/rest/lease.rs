@@ -49,8 +49,8 @@ pub struct Leases {
 /// Response of `DELETE /v1/leases/{id}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RevokeAnswer {
-    /// Revision at which the lease's keys, or the first 4096 of them, were deleted. The keys of a lease that spans
-    /// partitions are deleted immediately afterwards.
+    /// Revision at which the lease ended and its keys in all partitions were deleted. If they do not fit into one
+    /// revision, the rest are deleted immediately afterwards, or beforehand if the lease spans partitions.
     #[schemars(with = "schema::Revision")]
     pub revision: Decimal,
 }

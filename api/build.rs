@@ -94,8 +94,9 @@ fn compile_native() -> Result<(), Box<dyn Error>> {
         builder.field_attribute(".mareedb.v1.Policy.etcd", r#"#[serde(skip_serializing_if = "Option::is_none")]"#);
     // Over REST, the timeout is a query parameter.
     builder = builder.field_attribute(".mareedb.v1.AuthChange.timeout_ms", "#[schemars(skip)]");
-    // prost omits these traits if a message has a list of messages. The status types of release 0.1.0 have them.
-    for (message, traits) in [("Reason", "Eq, Hash"), ("Daemon", "Eq, Hash"), ("Security", "Eq"), ("BftStatus", "Eq")] {
+    // prost omits these traits if a message has a list of messages. These types had them in a release.
+    let hashable = ["Reason", "Daemon", "BackupMoment", "ReadBackupRequest"].map(|message| (message, "Eq, Hash"));
+    for (message, traits) in hashable.into_iter().chain([("Security", "Eq"), ("BftStatus", "Eq")]) {
         builder = builder.type_attribute(format!(".mareedb.v1.{message}"), format!("#[derive({traits})]"));
     }
     builder.compile_fds(descriptors)?;

@@ -10,7 +10,7 @@ use crate::{doctor, http, program, tamperlock};
 use clap::Subcommand;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use mareedb_api::rest::{Elections, NodeStatus};
+use mareedb_api::rest::{Elections, FullNodeStatus};
 use mareedb_api::v1;
 use mareedb_client::Repeat;
 use mareedb_client::{Connection, Security};
@@ -241,7 +241,7 @@ impl Bundle {
         let call = connection
             .call(Repeat::Read, async |channel, _| Connection::node(channel).status(v1::NodeStatusRequest {}).await);
         match call.await {
-            Ok(node) => self.add(&file("node.json"), Ok(&NodeStatus::from(node.get_ref()))),
+            Ok(node) => self.add(&file("node.json"), Ok(&FullNodeStatus::from(node.get_ref()))),
             // Skip the remaining requests instead of waiting for this node again.
             Err(error) => return self.record_missing(&file(""), reason(&error.into())),
         }

@@ -4,7 +4,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use crate::table::{ago, aligned, size};
 use clap::Subcommand;
-use mareedb_api::rest::NodeStatus;
+use mareedb_api::rest::FullNodeStatus;
 use mareedb_api::{time, v1};
 use mareedb_client::Connection;
 use mareedb_client::Repeat;
@@ -22,7 +22,7 @@ impl Command {
         let status = get_status(&connection).await?;
         match format {
             Format::Table => output::bytes(render(&status).as_bytes()),
-            Format::Json => output::json(&NodeStatus::from(&status)),
+            Format::Json => output::json(&FullNodeStatus::from(&status)),
         }
     }
 }

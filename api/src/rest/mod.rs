@@ -30,7 +30,9 @@ pub use kv::{
     Retention,
 };
 pub use lease::{Holders, Lease, Leases, LockAnswer, RevokeAnswer};
-pub use node::{Daemon, Disk, LastExit, Link, LocalReplica, NodeStatus, Thread};
+pub use node::{
+    Daemon, Disk, FullDaemon, FullLocalReplica, FullNodeStatus, LastExit, Link, LocalReplica, NodeStatus, Thread,
+};
 pub use number::{Decimal, Scalar, lenient_u64};
 pub use path::{PathError, decode_key, encode_key};
 pub use text::{Encoding, TextError};

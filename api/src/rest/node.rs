@@ -1,4 +1,7 @@
 //! The document of `GET /v1/node`.
+//!
+//! A new field in a released struct would break programs, so later fields are in the types whose names start with
+//! `Full`. The OpenAPI document describes those under the released names.
 
 use super::number::Decimal;
 use super::schema;
@@ -8,7 +11,9 @@ use serde::{Deserialize, Serialize};
 
 /// The status of the responding node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct NodeStatus {
+#[schemars(rename = "NodeStatus")]
+#[non_exhaustive]
+pub struct FullNodeStatus {
     /// Schema version, currently 1. It increases when the meaning of a field changes.
     #[schemars(with = "schema::SchemaVersion")]
     pub schema_version: u32,
@@ -24,6 +29,74 @@ pub struct NodeStatus {
     pub version: String,
     /// One of starting, forming, serving, degraded (a daemon is not running) or refused. Later versions may add values.
     #[schemars(with = "crate::values::NodeState")]
+    pub state: String,
+    /// Time since the supervisor started.
+    pub uptime_ms: u64,
+    /// The three daemons.
+    pub daemons: Vec<FullDaemon>,
+    /// The shared-memory rings between the daemons.
+    pub links: Vec<Link>,
+    /// The node's replicas.
+    pub groups: Vec<FullLocalReplica>,
+    /// The node's disk.
+    pub disk: Disk,
+    /// The node's security status; null for releases without security features.
+    #[serde(default)]
+    pub security: Option<v1::Security>,
+}
+
+/// A daemon of the node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Daemon")]
+#[non_exhaustive]
+pub struct FullDaemon {
+    /// The fields that all releases send.
+    #[serde(flatten)]
+    pub base: Daemon,
+    /// The daemon's threads, sorted by name. Since 0.4.
+    #[serde(default)]
+    pub threads: Vec<Thread>,
+}
+
+/// The threads of a daemon that have one name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct Thread {
+    /// Thread name, such as worker-0.
+    pub name: String,
+    /// Recent CPU usage, in thousandths of a core.
+    pub cpu_permille: u32,
+}
+
+/// The node's replica of a group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "LocalReplica")]
+#[non_exhaustive]
+pub struct FullLocalReplica {
+    /// The fields that all releases send.
+    #[serde(flatten)]
+    pub base: LocalReplica,
+    /// The storage shard that holds the replica. Since 0.4; earlier releases have only shard 0.
+    #[serde(default)]
+    pub shard: u32,
+}
+
+/// The status of the responding node, without the fields that only [`FullNodeStatus`] has.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeStatus {
+    /// Schema version, currently 1. It increases when the meaning of a field changes.
+    pub schema_version: u32,
+    /// Node name, which is `cluster.node_id` or the host name.
+    pub name: String,
+    /// Internal node id; null until the cluster is formed.
+    pub id: Option<Decimal>,
+    /// Id of the data directory, 32 hexadecimal digits; empty until consensusd has reported it.
+    pub incarnation: String,
+    /// Cluster id as 32 hexadecimal digits; null until the cluster is formed.
+    pub cluster_id: Option<String>,
+    /// Version of the executable.
+    pub version: String,
+    /// One of starting, forming, serving, degraded (a daemon is not running) or refused. Later versions may add values.
     pub state: String,
     /// Time since the supervisor started.
     pub uptime_ms: u64,
@@ -62,18 +135,6 @@ pub struct Daemon {
     pub heartbeat_age_ms: u64,
     /// The daemon's last exit; null if it has never exited.
     pub last_exit: Option<LastExit>,
-    /// The daemon's threads, sorted by name. Since 0.4.
-    #[serde(default)]
-    pub threads: Vec<Thread>,
-}
-
-/// The threads of a daemon that have one name.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Thread {
-    /// Thread name, such as worker-0.
-    pub name: String,
-    /// Recent CPU usage, in thousandths of a core.
-    pub cpu_permille: u32,
 }
 
 /// Details of a daemon's exit.
@@ -120,9 +181,6 @@ pub struct LocalReplica {
     /// Hash of the replica's state, identical on all replicas at the same applied index. Empty if unknown, and for
     /// groups beyond the node's first 32.
     pub digest: String,
-    /// The storage shard that holds the replica. Since 0.4; earlier releases have only shard 0.
-    #[serde(default)]
-    pub shard: u32,
 }
 
 /// The node's disk.
@@ -147,6 +205,39 @@ pub struct Disk {
     pub encrypted: bool,
 }
 
+impl From<&v1::NodeStatusResponse> for FullNodeStatus {
+    fn from(status: &v1::NodeStatusResponse) -> Self {
+        FullNodeStatus {
+            schema_version: status.schema_version,
+            name: status.name.clone(),
+            id: status.id.map(Decimal),
+            incarnation: status.incarnation.clone(),
+            cluster_id: status.cluster_id.clone(),
+            version: status.version.clone(),
+            state: status.state.clone(),
+            uptime_ms: status.uptime_ms,
+            daemons: status.daemons.iter().map(FullDaemon::from).collect(),
+            links: status.links.iter().map(Link::from).collect(),
+            groups: status.groups.iter().map(FullLocalReplica::from).collect(),
+            disk: status.disk.as_ref().map(Disk::from).unwrap_or_default(),
+            security: status.security.clone(),
+        }
+    }
+}
+
+impl From<&v1::Daemon> for FullDaemon {
+    fn from(daemon: &v1::Daemon) -> Self {
+        let thread = |it: &v1::Thread| Thread { name: it.name.clone(), cpu_permille: it.cpu_permille };
+        FullDaemon { base: daemon.into(), threads: daemon.threads.iter().map(thread).collect() }
+    }
+}
+
+impl From<&v1::LocalReplica> for FullLocalReplica {
+    fn from(replica: &v1::LocalReplica) -> Self {
+        FullLocalReplica { base: replica.into(), shard: replica.shard }
+    }
+}
+
 impl From<&v1::NodeStatusResponse> for NodeStatus {
     fn from(status: &v1::NodeStatusResponse) -> Self {
         NodeStatus {
@@ -169,7 +260,6 @@ impl From<&v1::NodeStatusResponse> for NodeStatus {
 
 impl From<&v1::Daemon> for Daemon {
     fn from(daemon: &v1::Daemon) -> Self {
-        let thread = |it: &v1::Thread| Thread { name: it.name.clone(), cpu_permille: it.cpu_permille };
         Daemon {
             name: daemon.name.clone(),
             state: daemon.state.clone(),
@@ -185,7 +275,6 @@ impl From<&v1::Daemon> for Daemon {
                 code: exit.code,
                 reason: exit.reason.clone(),
             }),
-            threads: daemon.threads.iter().map(thread).collect(),
         }
     }
 }
@@ -211,7 +300,6 @@ impl From<&v1::LocalReplica> for LocalReplica {
             commit_index: replica.commit_index.map(Decimal),
             applied_index: replica.applied_index.map(Decimal),
             digest: replica.digest.clone(),
-            shard: replica.shard,
         }
     }
 }
@@ -285,7 +373,7 @@ mod tests {
             }),
             security: None,
         };
-        let document = NodeStatus::from(&status);
+        let document = FullNodeStatus::from(&status);
         let json = serde_json::to_value(&document).unwrap();
         assert_eq!(
             json,
@@ -302,6 +390,7 @@ mod tests {
                     "encrypted": false},
                 "security": null})
         );
-        assert_eq!(serde_json::from_value::<NodeStatus>(json).unwrap(), document);
+        assert_eq!(serde_json::from_value::<FullNodeStatus>(json.clone()).unwrap(), document);
+        assert_eq!(serde_json::from_value::<NodeStatus>(json).unwrap(), NodeStatus::from(&status));
     }
 }

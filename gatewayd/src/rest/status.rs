@@ -8,7 +8,7 @@ use crate::status;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
-use mareedb_api::rest::{ClusterStatus, Elections, NodeStatus, TransferAnswer};
+use mareedb_api::rest::{ClusterStatus, Elections, FullNodeStatus, TransferAnswer};
 use mareedb_api::{ApiError, ErrorCode};
 
 pub(super) async fn cluster(
@@ -46,7 +46,7 @@ pub(super) async fn transfer(State(app): State<App>, params: Params, body: Body)
 pub(super) async fn node(State(app): State<App>, params: Params) -> Result<Response, Failure> {
     params.finish()?;
     let status = status::node(&app.router, &app.status_pages)?;
-    Ok(json(&NodeStatus::from(&status)))
+    Ok(json(&FullNodeStatus::from(&status)))
 }
 
 /// Serves a page of the manual as unrendered text.

@@ -87,7 +87,7 @@ pub(super) fn routes() -> Vec<Route> {
             ]),
         route(Method::GET, "/v1/node", operation::MONITORING, status::node)
             .summary("nodeStatus", "Get this node's status")
-            .response("The status, whether healthy or not.", &[document::<rest::NodeStatus>()])
+            .response("The status, whether healthy or not.", &[document::<rest::FullNodeStatus>()])
             .statuses(&[NOT_READY]),
     ]
 }

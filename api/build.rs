@@ -23,6 +23,8 @@ const REQUESTS: [&str; 9] =
 /// The starts of the names of the etcd API's methods that release 0.3.0 did not have.
 const ADDED_ETCD_METHODS: &[&str] =
     &["RangeStream", "AuthEnable", "AuthDisable", "User", "Role", "Member", "MoveLeader", "Snapshot", "Hash"];
+/// The number of fields that `RestoreResponse` had in release 0.3.0.
+const RELEASED_RESTORE_FIELDS: usize = 4;
 const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize, schemars::JsonSchema)] #[serde(default)]";
 
 /// Returns the `rest::fields` module that encodes `field` in JSON and the type that has its schema, or `None` if
@@ -65,7 +67,13 @@ fn compile_native() -> Result<(), Box<dyn Error>> {
         "security",
         "partition",
     ];
-    let descriptors = parse("mareedb/v1", &names)?;
+    let mut descriptors = parse("mareedb/v1", &names)?;
+    compile_full(descriptors.clone())?;
+    // Later fields would cost this type its `Copy`, so only `v1::full` has them.
+    let messages = descriptors.file.iter_mut().flat_map(|file| &mut file.message_type);
+    for message in messages.filter(|message| message.name() == "RestoreResponse") {
+        message.field.truncate(RELEASED_RESTORE_FIELDS);
+    }
     let mut builder = tonic_prost_build::configure().bytes(".").skip_debug([".mareedb.v1.UserChange"]);
     for file in &descriptors.file {
         if !DOCUMENTS.contains(&file.name()) {
@@ -98,6 +106,22 @@ fn compile_native() -> Result<(), Box<dyn Error>> {
     let hashable = ["Reason", "Daemon", "BackupMoment", "ReadBackupRequest"].map(|message| (message, "Eq, Hash"));
     for (message, traits) in hashable.into_iter().chain([("Security", "Eq"), ("BftStatus", "Eq")]) {
         builder = builder.type_attribute(format!(".mareedb.v1.{message}"), format!("#[derive({traits})]"));
+    }
+    builder.compile_fds(descriptors)?;
+    Ok(())
+}
+
+/// Generates `v1::full`: the whole `RestoreResponse` and its service, which take all other types from `v1`.
+fn compile_full(mut descriptors: FileDescriptorSet) -> Result<(), Box<dyn Error>> {
+    let out = PathBuf::from(std::env::var("OUT_DIR")?).join("full");
+    std::fs::create_dir_all(&out)?;
+    let mut builder = tonic_prost_build::configure().bytes(".").out_dir(out);
+    for file in &mut descriptors.file {
+        file.service.retain(|service| service.name() == "Backups");
+        let names = file.message_type.iter().map(|it| it.name()).chain(file.enum_type.iter().map(|it| it.name()));
+        for name in names.filter(|name| *name != "RestoreResponse") {
+            builder = builder.extern_path(format!(".mareedb.v1.{name}"), format!("crate::v1::{name}"));
+        }
     }
     builder.compile_fds(descriptors)?;
     Ok(())

@@ -26,6 +26,12 @@ pub use error::ApiError;
 pub mod v1 {
     tonic::include_proto!("mareedb.v1");
 
+    /// The `Backups` service with all fields of its `RestoreResponse`. The type in the parent module has only those of
+    /// release 0.3.0, so that it remains `Copy`. Both are the same protobuf message.
+    pub mod full {
+        include!(concat!(env!("OUT_DIR"), "/full/mareedb.v1.rs"));
+    }
+
     /// Encoded descriptors of the package, for gRPC reflection.
     pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/mareedb_v1.bin"));
 

@@ -1,10 +1,11 @@
 //! Checks compatibility with clients built from the protos of earlier releases. Every name, number and type of a
 //! release must be unchanged.
 
-use mareedb_api::{FILE_DESCRIPTOR_SET, etcd};
+use mareedb_api::{FILE_DESCRIPTOR_SET, etcd, v1};
 use prost::Message;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
 
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/system/upgrade");
 
@@ -81,4 +82,15 @@ fn released_definitions_are_unchanged() {
         let missing: Vec<&String> = old.difference(&new).collect();
         assert!(missing.is_empty(), "{release}: {missing:#?}");
     }
+}
+
+/// prost derives these traits only for certain field types, so a new field can remove them.
+#[test]
+fn released_messages_keep_their_traits() {
+    let full = v1::full::RestoreResponse { records: 7, boundaries: vec!["m".into()], ..Default::default() };
+    let released = v1::RestoreResponse::decode(&*full.encode_to_vec()).expect("the response should be valid");
+    assert_eq!([released, released].map(|copy| copy.records), [7, 7]);
+    let request = v1::ReadBackupRequest { moment: Some(v1::BackupMoment::default()), ..Default::default() };
+    let hasher = RandomState::new();
+    assert_ne!(hasher.hash_one(request), hasher.hash_one(v1::ReadBackupRequest::default()));
 }

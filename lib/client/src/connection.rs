@@ -10,6 +10,7 @@ use mareedb_api::ErrorCode;
 use mareedb_api::v1::auth_client::AuthClient;
 use mareedb_api::v1::backups_client::BackupsClient;
 use mareedb_api::v1::cluster_client::ClusterClient;
+use mareedb_api::v1::full;
 use mareedb_api::v1::kv_client::KvClient;
 use mareedb_api::v1::leases_client::LeasesClient;
 use mareedb_api::v1::locks_client::LocksClient;
@@ -337,6 +338,11 @@ impl Connection {
     /// Creates a gRPC client for backups.
     pub fn backups(channel: Channel) -> BackupsClient<Channel> {
         BackupsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
+    }
+
+    /// Works like [`Connection::backups`], but returns all fields of the response to a restore.
+    pub fn full_backups(channel: Channel) -> full::backups_client::BackupsClient<Channel> {
+        full::backups_client::BackupsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// Creates a gRPC client for cluster status and leadership.

@@ -33,7 +33,7 @@ struct Step {
     /// The number of its first record.
     first: u64,
     records: Vec<v1::BackupRecord>,
-    response: JoinHandle<Result<v1::RestoreResponse, Error>>,
+    response: JoinHandle<Result<v1::full::RestoreResponse, Error>>,
 }
 
 impl Drop for Step {
@@ -109,7 +109,7 @@ impl<'a> Upload<'a> {
         first: u64,
         records: Vec<v1::BackupRecord>,
         last: bool,
-    ) -> Result<v1::RestoreResponse, Error> {
+    ) -> Result<v1::full::RestoreResponse, Error> {
         self.execute(policy, v1::RestoreRequest { first, records, last, ..Default::default() }).await
     }
 
@@ -123,11 +123,11 @@ impl<'a> Upload<'a> {
     }
 
     /// Completes a request, and repeats it until it is done.
-    async fn execute(&self, policy: Bytes, request: v1::RestoreRequest) -> Result<v1::RestoreResponse, Error> {
+    async fn execute(&self, policy: Bytes, request: v1::RestoreRequest) -> Result<v1::full::RestoreResponse, Error> {
         let request = self.complete(policy, request);
         let (mut pending, mut since) = (0, Instant::now());
         while since.elapsed() < PENDING_TIMEOUT {
-            let response = call!(self.connection, Repeat::Harmless, backups.restore(request)).await?;
+            let response = call!(self.connection, Repeat::Harmless, full_backups.restore(request)).await?;
             if response.deleting {
                 since = Instant::now();
                 continue;
@@ -149,7 +149,7 @@ impl<'a> Upload<'a> {
         &self,
         policy: Bytes,
         records: &[v1::BackupRecord],
-    ) -> Result<v1::RestoreResponse, Error> {
+    ) -> Result<v1::full::RestoreResponse, Error> {
         let records = records.iter().cloned().chain([v1::BackupRecord::default()]).collect();
         self.step(policy, mareedb_api::RESTORE_CHECK, records, false).await
     }
@@ -179,14 +179,14 @@ impl<'a> Upload<'a> {
     }
 
     /// Starts or resumes the restore. ACCESS-4: the policy is sent with this step.
-    pub(super) async fn begin(&mut self, policy: Bytes) -> Result<v1::RestoreResponse, Error> {
+    pub(super) async fn begin(&mut self, policy: Bytes) -> Result<v1::full::RestoreResponse, Error> {
         let response = self.step(policy, 0, Vec::new(), false).await?;
         self.restored = response.records;
         Ok(response)
     }
 
     /// Continues an import after the updates that the cluster has, without starting one. Returns its progress.
-    pub(super) async fn rejoin(&mut self) -> Result<v1::RestoreResponse, Error> {
+    pub(super) async fn rejoin(&mut self) -> Result<v1::full::RestoreResponse, Error> {
         let response = self.check(Bytes::new(), &[]).await?;
         (self.restored, self.offered) = (response.records, response.records);
         Ok(response)
@@ -206,7 +206,8 @@ impl<'a> Upload<'a> {
         }
         let request = v1::RestoreRequest { first, records: records.clone(), ..Default::default() };
         let (request, connection) = (self.complete(Bytes::new(), request), self.connection.clone());
-        let response = tokio::spawn(async move { call!(connection, Repeat::Harmless, backups.restore(request)).await });
+        let response =
+            tokio::spawn(async move { call!(connection, Repeat::Harmless, full_backups.restore(request)).await });
         self.in_flight.push_back(Step { first, records, response });
         self.settle(steps_max - 1).await
     }
@@ -256,7 +257,7 @@ impl<'a> Upload<'a> {
     }
 
     /// Records the success of a step whose records end before number `end`.
-    fn on_restored(&mut self, end: u64, response: &v1::RestoreResponse) {
+    fn on_restored(&mut self, end: u64, response: &v1::full::RestoreResponse) {
         self.restored = self.restored.max(end).max(response.records);
         self.steps_max.get_or_insert((response.steps_max as usize).clamp(1, STEPS_MAX));
     }

@@ -23,8 +23,8 @@ impl LongHolds {
 
     /// Records a heartbeat. One for an unknown hold is ignored, so heartbeats take no memory.
     pub(in crate::replica) fn keep(&mut self, id: TxnId, now: Instant) {
-        if let Some(heard) = self.0.get_mut(&id) {
-            *heard = now;
+        if let Some(last_contact) = self.0.get_mut(&id) {
+            *last_contact = now;
         }
     }
 
@@ -38,11 +38,12 @@ impl LongHolds {
     ) -> Option<Revision> {
         let (earlier, mut abandoned) = (std::mem::take(&mut self.0), None);
         for hold in holds {
-            let Some(heard) = earlier.get(&hold.id).copied().or(is_long(hold.deadline, clock).then_some(now)) else {
+            let Some(last_contact) = earlier.get(&hold.id).copied().or(is_long(hold.deadline, clock).then_some(now))
+            else {
                 continue;
             };
-            self.0.insert(hold.id, heard);
-            if heard + Duration::from_millis(HOLD_MS) <= undecided_at {
+            self.0.insert(hold.id, last_contact);
+            if last_contact + Duration::from_millis(HOLD_MS) <= undecided_at {
                 abandoned = abandoned.max(Some(hold.deadline));
             }
         }

@@ -16,6 +16,8 @@ const RATE: u32 = 400;
 const CLIENTS: usize = 12;
 /// Number of rounds after which a comparison switches to the other build.
 const ROUNDS_PER_TURN: u32 = 3;
+/// The daemons start most of their background work on timers of this period, which run from their own start.
+const TIMER_PERIOD_MS: u64 = 1_000;
 
 /// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
@@ -46,6 +48,14 @@ pub struct Args {
     pub dir: PathBuf,
 }
 
+/// Waits for a part of [`TIMER_PERIOD_MS`], such that consecutive numbers are spread evenly over it.
+///
+/// A failure and its recovery take about one period. Each failure would otherwise coincide with the first background
+/// work of the daemon that was restarted before it, such as storaged's preparation of a log segment.
+async fn vary_phase(number: usize) {
+    tokio::time::sleep(Duration::from_millis(number as u64 * 618 % TIMER_PERIOD_MS)).await;
+}
+
 async fn raft_rounds(args: &Args, cluster: &mut Cluster, load: &Load, failure: Failure) -> Result<(), String> {
     let mut rounds: Vec<Round> = Vec::new();
     for _ in 0..args.rounds {
@@ -55,6 +65,7 @@ async fn raft_rounds(args: &Args, cluster: &mut Cluster, load: &Load, failure: F
         }
         for daemon in DAEMONS {
             for role in [Role::Leader, Role::Follower] {
+                vary_phase(rounds.len()).await;
                 rounds.push(fail_daemon(cluster, load, daemon, role, failure).await?);
             }
         }
@@ -116,7 +127,7 @@ pub(crate) async fn leader_pauses_ms(
     let mut rounds = [Vec::new(), Vec::new()];
     for done in (0..count).step_by(ROUNDS_PER_TURN as usize) {
         for (server, rounds) in servers.into_iter().zip(&mut rounds) {
-            rounds.extend(kill_leader_daemons(server, dir, ROUNDS_PER_TURN.min(count - done)).await?);
+            kill_leader_daemons(server, dir, ROUNDS_PER_TURN.min(count - done), rounds).await?;
         }
     }
     // Use the slowest client of each round, because most clients do not notice the loss of one gatewayd.
@@ -128,17 +139,18 @@ pub(crate) async fn leader_pauses_ms(
 }
 
 /// Starts a cluster, and kills each daemon of its leader `count` times under the default load.
-async fn kill_leader_daemons(server: &Path, dir: &Path, count: u32) -> Result<Vec<Round>, String> {
+async fn kill_leader_daemons(server: &Path, dir: &Path, count: u32, rounds: &mut Vec<Round>) -> Result<(), String> {
     let mut local = LocalCluster::start(server, dir).await?;
-    let (load, mut rounds) = (start_load(&local.cluster, CLIENTS, RATE), Vec::new());
+    let load = start_load(&local.cluster, CLIENTS, RATE);
     for daemon in (0..count).flat_map(|_| DAEMONS) {
+        vary_phase(rounds.len()).await;
         rounds.push(fail_daemon(&local.cluster, &load, daemon, Role::Leader, Failure::Crash).await?);
     }
     if let Some(failure) = load.stop().await.failures.first() {
         return Err(format!("a write failed: {failure}"));
     }
     local.cluster.stop_all(Duration::from_secs(20)).map_err(to_text)?;
-    Ok(rounds)
+    Ok(())
 }
 
 /// Runs all rounds and prints the results.

@@ -60,6 +60,18 @@ async fn no_native_client_is_served_before_a_restore_has_filled_the_cluster() {
     assert_eq!(client_at(&new, 0).get("a").await.unwrap(), None);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_empty_backup_is_rejected_before_the_awaited_etcd_key_space_exists() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("backup").to_str().unwrap().to_owned();
+    let (testbed, db) = cluster(1, "[etcd]\nawait_data = true\n").await;
+    let node = &testbed.cluster.nodes[0];
+    assert!(run(node, &["backup", &file], 1).contains("waiting for its data (etcd.await_data)"));
+    assert!(!std::path::Path::new(&file).exists());
+    db.put("native", "is served").await.unwrap();
+    run_ok(node, &["backup", &file]);
+}
+
 /// RESTORE-1, RESTORE-7
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_see_all_keys_of_a_replacing_import_or_none() {

@@ -188,8 +188,10 @@ impl BackupService {
     /// Rejects an empty backup if the cluster is still waiting for its data, so that no job records it as a success.
     async fn check_no_data_awaited(&self, etcd_missing: bool, deadline: Instant) -> Result<(), ApiError> {
         let mut filled = self.router.check_native_filled(deadline).await;
-        if filled.is_ok() && self.router.config.etcd.await_data && !etcd_missing && self.has_etcd(deadline).await? {
-            filled = self.router.check_etcd_filled(deadline).await;
+        if filled.is_ok() && self.router.config.etcd.await_data && !etcd_missing && !self.router.is_bft() {
+            // While the etcd API is disabled, the key space does not exist until a restore or an import creates it.
+            let has_etcd = self.has_etcd(deadline).await?;
+            filled = if has_etcd { self.router.check_etcd_filled(deadline).await } else { Err(awaiting_data()) };
         }
         filled.map_err(|error| {
             let setting = match error {

@@ -128,6 +128,27 @@ async fn lease_8_a_lease_that_has_lost_some_of_its_keys_is_not_shown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_targets_in_another_partition_are_replaced_in_several_revisions() {
+    let testbed = healthy(test_cluster(1, "")).await;
+    let (node, client) = (&testbed.cluster.nodes[0], client_at(&testbed.cluster.nodes[0]));
+    run_ok(node, &["partition", "split", "m"]);
+    let (lease, mut txn) = (grant(node, "10m"), client.txn());
+    for number in 0..20 {
+        let (key, target) = (format!("a/{number}"), format!("z/{number}"));
+        client.put(target.clone(), "v".repeat(1 << 20)).await.unwrap();
+        let on_expiry = Some(v1::OnExpiry { key: target.into(), value: Some("expired".into()) });
+        let put = v1::op::Put { key: key.into(), lease: lease.parse().unwrap(), on_expiry, ..Default::default() };
+        txn = txn.then(Op::Put(put));
+    }
+    txn.await.unwrap();
+    revoke(node, &lease).await;
+    let left = client.list_by(v1::RangeRequest::default()).await.unwrap().items;
+    assert!(left.len() == 20 && left.iter().all(|item| item.value == "expired"));
+    let revisions = std::collections::BTreeSet::from_iter(left.iter().map(|item| item.mod_revision));
+    assert_eq!(revisions.len(), 2, "one revision may replace 16 MiB");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restore_8_a_lease_that_was_ending_in_the_backup_has_ended_after_the_restore() {
     use v1::backup_record::{Lease, Record};
     let testbed = healthy(test_cluster(1, "")).await;

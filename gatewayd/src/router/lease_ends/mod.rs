@@ -8,6 +8,7 @@ mod turns;
 
 pub(super) use turns::Turns;
 
+use super::errors::outcome_error;
 use super::expiry_across::OVERTIME;
 use super::leases::leases_of;
 use super::outage::LeaderWait;
@@ -16,9 +17,9 @@ use crate::auth::ReadConsistency;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{Op, OpResult, Txn};
+use mareedb_ipc::wire::stable::command::{Op, OpResult, Outcome, Txn};
 use mareedb_ipc::wire::stable::local_query::{Filter, LocalQueryKind};
-use mareedb_ipc::wire::stable::shared_lease::{ClosedKeys, Ending, LeaseStep, SharedLease};
+use mareedb_ipc::wire::stable::shared_lease::{ClosedKeys, Ending, LeaseStep, REPLACES_TOO_MUCH, SharedLease};
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_planted::planted;
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,6 +47,11 @@ fn adopted_by(partition: &PartitionRef, leases: &[&SharedLease]) -> Vec<u64> {
     let is_adopted =
         |lease: &SharedLease| partition.range.start < lease.first_end || lease.adopters.iter().any(overlaps);
     leases.iter().filter(|lease| is_adopted(lease)).map(|lease| lease.id).collect()
+}
+
+/// Returns whether a partition has rejected a transaction because of the size of the values that it replaces there.
+fn replaces_too_much(error: &ApiError) -> bool {
+    *error == outcome_error(Outcome::Invalid { message: REPLACES_TOO_MUCH.into() })
 }
 
 impl Router {
@@ -191,19 +197,27 @@ impl Router {
         deadline: Instant,
     ) -> Result<Revision, ApiError> {
         let (mut open, mut count) = (Vec::from_iter(leases), leases.len());
-        let mut ended = BTreeMap::new();
+        let (mut ended, mut reduced_writes) = (BTreeMap::new(), None);
         'leases: while !open.is_empty() {
             let attempted = &open[..count.clamp(1, open.len())];
             // LEASE-8: the leases are closed everywhere before the first of their keys is deleted.
             let keys = self.close_leases(attempted, runner, deadline).await?;
             ended.extend(keys.ended.iter().copied());
             let ids = Vec::from_iter(attempted.iter().map(|lease| lease.id));
-            let transactions = plan::plan(&ids, keys, ending, |key| self.partition_of(key).group);
+            let writes_max = reduced_writes.take().unwrap_or(plan::WRITES_MAX);
+            let transactions = plan::plan(&ids, keys, ending, writes_max, |key| self.partition_of(key).group);
             for transaction in transactions {
                 let result = match runner {
-                    Runner::Request => self.run_expiry(&transaction, deadline).await?,
-                    Runner::Leader => self.run_background_expiry(&transaction, deadline).await?,
+                    Runner::Request => self.run_expiry(&transaction, deadline).await,
+                    Runner::Leader => self.run_background_expiry(&transaction, deadline).await,
                 };
+                if result.as_ref().is_err_and(replaces_too_much) {
+                    // LEASE-11: a lease is divided only if it is too large on its own.
+                    count = transaction.closed_leases.len() / 2;
+                    reduced_writes = (count == 0).then_some(transaction.txn.success.len() / 2);
+                    break;
+                }
+                let result = result?;
                 if !result.succeeded {
                     // A key with a put has left its lease, or another node was faster. A smaller batch is less exposed.
                     count = ids.len() / 2;
@@ -262,7 +276,7 @@ mod tests {
     use crate::daemons::tests::later;
     use crate::router::tests::{TestNode, split_view};
     use mareedb_ipc::wire::gateway::FromConsensus;
-    use mareedb_ipc::wire::stable::command::{Command, Outcome, TxnResult};
+    use mareedb_ipc::wire::stable::command::{Command, TxnResult};
     use mareedb_ipc::wire::stable::local_query::LocalQueryResponse;
     use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId, ReplicaId, decode};
 

@@ -12,7 +12,7 @@ use mareedb_planted::planted;
 use std::collections::BTreeSet;
 
 /// Maximum number of writes in a transaction, which is also what one partition expires in one revision.
-const WRITES_MAX: usize = 4_096;
+pub(super) const WRITES_MAX: usize = 4_096;
 /// Maximum size of a transaction, unless it has only one item.
 const BYTES_MAX: usize = 4 << 20;
 /// Maximum overhead of an item's comparison and writes beyond their keys and values.
@@ -23,7 +23,7 @@ fn lease_of(item: &Item) -> u64 {
 }
 
 /// Returns how many of the first items fit into one transaction with the first partition. The first always does.
-fn fitting(items: &[Item], group_of: impl Fn(&[u8]) -> GroupId) -> usize {
+fn fitting(items: &[Item], writes_max: usize, group_of: impl Fn(&[u8]) -> GroupId) -> usize {
     let (mut writes, mut bytes, mut groups) = (0, 0, BTreeSet::from([FIRST_DATA_GROUP]));
     let exceeds = |item: &Item| {
         for key in [&item.key].into_iter().chain(target_of(item)) {
@@ -31,7 +31,7 @@ fn fitting(items: &[Item], group_of: impl Fn(&[u8]) -> GroupId) -> usize {
             groups.insert(group_of(key));
         }
         bytes += item.key.len() + item.bytes() + ITEM_EXTRA_BYTES;
-        writes > WRITES_MAX || bytes > BYTES_MAX || groups.len() > PARTICIPANTS_MAX
+        writes > writes_max || bytes > BYTES_MAX || groups.len() > PARTICIPANTS_MAX
     };
     items.iter().position(exceeds).map_or(items.len(), |count| count.max(1))
 }
@@ -44,6 +44,7 @@ pub(super) fn plan(
     ids: &[u64],
     keys: ClosedKeys,
     ending: &Ending,
+    writes_max: usize,
     group_of: impl Fn(&[u8]) -> GroupId,
 ) -> Vec<Transaction> {
     let ClosedKeys { mut items, unlisted_from, ended } = keys;
@@ -51,7 +52,7 @@ pub(super) fn plan(
     let ended = BTreeSet::from_iter(ended.into_iter().map(|(id, _)| id));
     items.retain(|item| !ended.contains(&lease_of(item)));
     items.sort_by(|a, b| (lease_of(a), &a.key).cmp(&(lease_of(b), &b.key)));
-    let too_large = items.get(fitting(&items, &group_of)).map(lease_of);
+    let too_large = items.get(fitting(&items, writes_max, &group_of)).map(lease_of);
     let is_whole = |id: u64| unlisted_from.into_iter().chain(too_large).all(|first| id < first);
     let ends_leases = Vec::from_iter(ids.iter().copied().filter(|id| is_whole(*id) && !ended.contains(id)));
     if !ends_leases.is_empty() {
@@ -73,7 +74,7 @@ pub(super) fn plan(
     }
     let (mut transactions, mut rest) = (Vec::new(), &items[..]);
     while !rest.is_empty() {
-        let (batch, later) = rest.split_at(fitting(rest, &group_of));
+        let (batch, later) = rest.split_at(fitting(rest, writes_max, &group_of));
         transactions.push(expiry_of(batch, &ids[..1], ending));
         rest = later;
     }
@@ -96,7 +97,7 @@ mod tests {
 
     /// Plans the end of leases 1 and 2, with a partition for each first byte of a key.
     fn planned(keys: ClosedKeys) -> Vec<Transaction> {
-        plan(&[1, 2], keys, &Ending::Expired, |key| GroupId(key[0].into()))
+        plan(&[1, 2], keys, &Ending::Expired, WRITES_MAX, |key| GroupId(key[0].into()))
     }
 
     fn listed(items: &[Item], unlisted_from: Option<u64>) -> ClosedKeys {

@@ -15,6 +15,8 @@ pub const ADOPTION_MS: u64 = 10_000;
 pub const ADOPTER_RANGES_MAX: usize = 16;
 /// The TTL that a recovered partition reports for a lease that it must adopt again.
 pub const RECOVERED_TTL_MS: u64 = u64::MAX;
+/// The reason with which a partition rejects its part of the end of leases, so that it is repeated with fewer keys.
+pub const REPLACES_TOO_MUCH: &str = "the expiry replaces more values than fit in memory";
 
 /// A step in the life of shared leases. Each step is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,7 +11,7 @@ use crate::state::read::stored::Stored;
 use crate::state::records::Lease;
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
-use mareedb_ipc::wire::stable::command::Item;
+use mareedb_ipc::wire::stable::command::{Item, Op};
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::stable::shared_lease::ClosedKeys;
 use std::collections::BTreeSet;
@@ -56,6 +56,22 @@ pub(super) fn list(batch: &Batch, ids: &[u64], own: &KeyRange) -> Result<ClosedK
         }
     }
     Ok(list)
+}
+
+/// Returns whether this partition's part of an expiry replaces too much. [`list`] cannot exclude that, because other
+/// partitions list keys whose targets are here, and because a target may grow. One key and its target always fit.
+pub(super) fn replaces_too_much(batch: &Batch, ops: &[Op]) -> Result<bool, StoreError> {
+    if ops.len() <= 2 || !ops.iter().any(|op| matches!(op, Op::Put { .. })) {
+        return Ok(false);
+    }
+    let mut bytes = 0;
+    for key in ops.iter().filter_map(Op::written_key) {
+        bytes += stored(batch, key)?.map_or(0, |version| version.version_bytes());
+        if bytes > REPLACED_BYTES_MAX {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns at least `count` of a lease's keys, or all of them. LEASE-9: those with a target come first.

@@ -3,7 +3,7 @@
 use super::conflicts;
 use crate::state::apply::batch::Batch;
 use crate::state::apply::txn::{self, Abort, validation};
-use crate::state::apply::{ApplyContext, dedup, shared_leases, write};
+use crate::state::apply::{ApplyContext, closed_keys, dedup, shared_leases, write};
 use crate::state::error::StoreError;
 use crate::state::keys;
 use crate::state::records::VersionRef;
@@ -11,6 +11,7 @@ use crate::state::records::footprint::{Footprint, record_name, span_of};
 use crate::state::records::holds::{Effects, HeldWrite, HoldRecord};
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{Op, OpResult, Outcome};
+use mareedb_ipc::wire::stable::shared_lease::REPLACES_TOO_MUCH;
 use mareedb_ipc::wire::stable::two_phase::{Branch, Held, Hold, PENDING, Piece, hold_ms};
 use mareedb_ipc::wire::{Revision, decode, encode};
 use mareedb_planted::planted;
@@ -174,6 +175,9 @@ fn rehearse_expiry(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Re
         planted!(DetachedKeyExpires => let is_spared = false);
         spared.push(is_spared);
         ops.extend((!is_spared).then(|| op.clone()));
+    }
+    if closed_keys::replaces_too_much(batch, &ops)? {
+        return Ok((Branch::Invalid(REPLACES_TOO_MUCH.into()), Effects::default()));
     }
     let (mut branch, effects) = rehearse(batch, hold, &ops, context)?;
     if let Branch::Done(results) = &mut branch {

@@ -4,7 +4,7 @@ use super::*;
 use mareedb_ipc::wire::stable::local_query::{
     ChangeTypeFilter, ChangesQuery, Detail, Filter, LocalQueryKind, LocalQueryResponse, Position,
 };
-use mareedb_ipc::wire::stable::shared_lease::LeaseStep;
+use mareedb_ipc::wire::stable::shared_lease::{LeaseStep, REPLACES_TOO_MUCH};
 
 const TTL: KeyLifetime = KeyLifetime::Ttl(1_000);
 
@@ -218,4 +218,22 @@ fn lease_11_the_end_of_a_lease_spares_the_keys_that_have_left_it() {
     assert_eq!(held.success, Branch::Done(results.into()), "LEASE-11");
     node.commit(CHILD, 1);
     assert_eq!(keys.map(|key| node.get(key).is_some()), [true, false, true, false], "LEASE-11");
+}
+
+#[test]
+fn the_end_of_a_lease_replaces_only_as_many_targets_as_fit_in_memory() {
+    let mut node = split_node();
+    let lease = node.grant();
+    for key in ["x", "y"] {
+        node.write(CHILD, Op::Put { key: key.into(), value: vec![0; 600].into() });
+    }
+    let mut branch = |keys: &[&'static str]| {
+        let puts = all_of(Vec::from_iter(keys.iter().map(|key| put(key, "expired"))));
+        let held = node.hold(CHILD, Hold { closed_leases: vec![lease], ..part(1, puts) });
+        node.release_hold(CHILD, 1);
+        held.success
+    };
+    assert_eq!(branch(&["n", "x", "y"]), Branch::Invalid(REPLACES_TOO_MUCH.into()));
+    assert_eq!(branch(&["n", "o", "x"]), Branch::Done(vec![OpResult::Put; 3]));
+    assert_eq!(branch(&["x", "y"]), Branch::Done(vec![OpResult::Put; 2]), "one key and its target cannot be divided");
 }

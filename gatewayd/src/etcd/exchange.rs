@@ -61,7 +61,7 @@ impl<'a> Exchange<'a> {
         let encoding = Encoding::take(request.headers_mut());
         let router = &self.api.router;
         Decoder::new(self.format, self.call.method, encoding, router.body_bytes_max())
-            .with_elements_max(router.budgets.txn_elements)
+            .with_elements_max(router.txn_elements_max())
     }
 
     /// Checks that the node has a leader if the client requires one, and that the caller may use the operation. A call

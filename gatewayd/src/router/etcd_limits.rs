@@ -9,6 +9,7 @@ use mareedb_ipc::wire::stable::command::{Op, OpResult, SCALE_LEVEL, Txn, TxnResu
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, Span, Step};
 use mareedb_ipc::wire::stable::packed_steps;
 use std::fmt::Arguments;
+use std::sync::atomic::Ordering;
 
 /// A transaction with more steps and conditions is packed. By default, only a nested one can have that many.
 const UNPACKED_ELEMENTS_MAX: usize = 512;
@@ -56,6 +57,18 @@ pub(super) fn unpack_results(result: &mut TxnResult) {
 }
 
 impl Router {
+    /// Returns the limit on the conditions and operations of a transaction. Every replica needs memory to apply them,
+    /// so the member with the least memory determines it.
+    pub(crate) fn txn_elements_max(&self) -> usize {
+        self.budgets.txn_elements.min(self.peers_txn_elements.load(Ordering::Relaxed))
+    }
+
+    /// Replaces the limits that the other members have reported.
+    pub(crate) fn set_peers_txn_elements(&self, limits: impl Iterator<Item = u64>) {
+        let lowest = limits.min().and_then(|limit| usize::try_from(limit).ok());
+        self.peers_txn_elements.store(lowest.unwrap_or(usize::MAX), Ordering::Relaxed);
+    }
+
     /// Returns whether a command would have these steps in packed form.
     pub(crate) fn packs(&self, steps: &[Step]) -> bool {
         let elements = |step: &Step| if let Step::If { conditions, .. } = step { 1 + conditions.len() } else { 1 };

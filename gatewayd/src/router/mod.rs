@@ -136,6 +136,8 @@ pub struct Router {
     is_etcd_filled: std::sync::atomic::AtomicBool,
     /// The same for the native key space and `storage.await_data`.
     is_native_filled: std::sync::atomic::AtomicBool,
+    /// The lowest limit on the elements of an etcd transaction that another member has reported.
+    peers_txn_elements: std::sync::atomic::AtomicUsize,
     tickets: tickets::Tickets,
     retry_queues: two_phase::RetryQueues,
     lease_turns: lease_ends::Turns,
@@ -228,6 +230,7 @@ impl Router {
             highest_seen: 0.into(),
             is_etcd_filled: false.into(),
             is_native_filled: false.into(),
+            peers_txn_elements: usize::MAX.into(),
             tickets: tickets::Tickets::default(),
             retry_queues: two_phase::RetryQueues::default(),
             lease_turns: lease_ends::Turns::default(),

@@ -2,7 +2,7 @@
 //!
 //! A node stores its own samples in memory that outlives gatewayd. It also caches the last hour of every peer, so that
 //! a failed node's history remains available. Nothing here is stored on disk. Client requests depend only on the disk
-//! space reports, which are passed on to the router.
+//! space and the limits on etcd transactions, which are passed on to the router.
 
 mod poll;
 
@@ -250,8 +250,17 @@ impl NodeStats {
             put_reserve_bytes: Some(self.router.disk_space.local().put_reserve),
             delete_reserve_bytes: Some(self.router.disk_space.local().delete_reserve),
             etcd,
+            etcd_txn_elements_max: Some(self.router.budgets.txn_elements as u64),
             ..v1::VitalsResponse::default()
         }
+    }
+
+    /// Tells the router which limits on etcd transactions the current members have reported.
+    fn pass_on_txn_limits(&self) {
+        let Some(view) = self.router.view() else { return };
+        let cache = self.cache.lock();
+        let reports = view.members.iter().filter_map(|member| cache.reports.get(&member.name));
+        self.router.set_peers_txn_elements(reports.filter_map(|report| report.stats.etcd_txn_elements_max));
     }
 
     /// Stores a peer's report.

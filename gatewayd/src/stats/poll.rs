@@ -65,6 +65,7 @@ impl Poller {
                 Err(StatsError::NoResponse | StatsError::Denied) => {}
             }
         }
+        stats.pass_on_txn_limits();
     }
 
     /// Fetches a series from all members, for windows that this node does not retain for its peers.

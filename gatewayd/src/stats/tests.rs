@@ -210,3 +210,16 @@ async fn polling_is_limited_to_the_retention_period() {
     let (_node, _stats, _serving) = node_with_peer(respond).await;
     assert!(since.load(Ordering::Relaxed) >= started_ms - HOUR_MS);
 }
+
+#[tokio::test]
+async fn a_peer_limits_etcd_transactions_for_as_long_as_it_is_a_member() {
+    let respond =
+        |_: &v1::VitalsRequest| v1::VitalsResponse { etcd_txn_elements_max: Some(20_000), ..Default::default() };
+    let (mut node, stats, _serving) = node_with_peer(respond).await;
+    assert_eq!(node.router.txn_elements_max(), 20_000);
+    let mut alone = view(1, 1);
+    alone.members.truncate(1);
+    node.consensus_sends(&FromConsensus::View(Box::new(alone)));
+    poll(&node, &stats).await;
+    assert_eq!(node.router.txn_elements_max(), node.router.budgets.txn_elements);
+}

@@ -7,8 +7,8 @@ use super::scale::{delete, prefix, put, txn};
 use super::watches::Server;
 use super::{Round, Side, start_reference, variable};
 use crate::etcd::protocol::{RawGrpc, framed, outcome, post};
-use crate::etcd::{EtcdClient, bytes, etcd_cluster};
-use crate::support::TIMEOUT;
+use crate::etcd::{EtcdClient, bytes, etcd_cluster, serving_etcd};
+use crate::support::{TIMEOUT, poll_until, test_cluster};
 use flate2::read::GzDecoder;
 use futures::future::join;
 use mareedb_api::etcd as pb;
@@ -239,6 +239,22 @@ async fn the_widest_transactions_get_the_same_responses_as_from_etcd() {
         }
     });
     compare_wide(1, vec![empty, puts, wide(reads(0)), wide(changes.chain(reads(2)))], None).await;
+}
+
+#[tokio::test]
+async fn the_member_with_the_least_memory_limits_the_width_of_a_transaction() {
+    let testbed = test_cluster(3, "");
+    testbed.cluster.nodes[2].add_setting("limits", "memory_bytes = 67108864").unwrap();
+    let testbed = serving_etcd(testbed).await;
+    let addr = testbed.cluster.nodes[0].etcd();
+    let empty = |count| wide(std::iter::repeat_n(Request::RequestTxn(pb::TxnRequest::default()), count));
+    // The members poll each other for their limits.
+    poll_until(async || match raw_txn(addr, &empty(30_000)).await {
+        (_, message, _) if message.contains("too many operations") => Ok(()),
+        (code, message, _) => Err(format!("{code:?}: {message}")),
+    })
+    .await;
+    assert_eq!(raw_txn(addr, &empty(20_000)).await.0, Code::Ok);
 }
 
 /// Each of these nearly fills etcd's largest request.

@@ -1,6 +1,8 @@
 //! Tests how a shared lease is closed in all of its partitions, and then ended.
 
 use super::*;
+use mareedb_ipc::wire::stable::forwarded::ReadError;
+use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
 
 #[test]
 fn lease_8_no_key_is_deleted_until_every_adopter_has_closed_the_lease() {
@@ -163,4 +165,23 @@ fn a_sweep_unschedules_the_closed_leases_of_the_first_partition_in_pages() {
     node.write(THIRD, Op::ExpireLeases { leases: leases.into() });
     node.expire_after(THIRD, 11_000);
     assert_eq!([b"l", b"x"].map(|space| node.pairs(THIRD, space)), [0; 2]);
+}
+
+#[test]
+fn a_restored_lease_is_offered_for_closing_only_after_the_restore() {
+    let mut node = Node::at_level(LEVEL);
+    let step = |first, records, is_last| {
+        Op::Restore(Box::new(RestoreStep { backup: 1, above_unix_ms: 0, first, records, is_last }))
+    };
+    node.write(PARENT, step(0, Vec::new(), false));
+    node.last_ticket = Revision::from_unix_ms(120_000);
+    node.split();
+    let ended = Record::Lease { id: 7, ttl_ms: 1_000, remaining_ms: 0, by: String::new() };
+    node.write(PARENT, step(0, vec![ended], false));
+    for kind in [LocalQueryKind::EndingLeases { from: 0 }, LocalQueryKind::SharedLease { id: 7 }] {
+        let query = LocalQuery { group: PARENT, epoch: 0, min_index: 0, kind };
+        assert_eq!(node.store.local_query(&query, 1 << 20), Err(ReadError::Restoring.into()));
+    }
+    node.write(PARENT, step(1, Vec::new(), true));
+    assert_eq!(node.shared(LocalQueryKind::EndingLeases { from: 0 })[0].id, 7);
 }

@@ -3,7 +3,7 @@
 
 use super::{EtcdError, EtcdService};
 use crate::auth::{Caller, ReadConsistency, Requirement};
-use crate::limits::admission::Kind;
+use crate::limits::admission::{Kind, Slot};
 use crate::router::ReadFrom;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::etcd::{PageQuery, ScanQuery, Span, Step, history_bytes};
@@ -73,6 +73,19 @@ impl EtcdService {
         Ok(bytes)
     }
 
+    /// Authorizes the steps before their keys are measured, and waits for a slot.
+    async fn admit_measurement(
+        &self,
+        caller: &Caller,
+        operation: &'static str,
+        steps: &[Step],
+        deadline: Instant,
+    ) -> Result<Slot<'_>, EtcdError> {
+        let need = Requirement::EtcdSteps(steps);
+        self.router.allow(caller, operation, need, ReadConsistency::Linearizable, deadline).await?;
+        self.admit(Kind::Other, deadline).await
+    }
+
     /// Measures the copied values if disk space is scarce. In a wide transaction, that includes the history.
     pub(super) async fn check_copy_space(
         &self,
@@ -82,10 +95,7 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<(), EtcdError> {
         let Some(available) = self.router.disk_space.copied_bytes_max() else { return Ok(()) };
-        self.router
-            .allow(caller, operation, Requirement::EtcdSteps(steps), ReadConsistency::Linearizable, deadline)
-            .await?;
-        let _slot = self.admit(Kind::Other, deadline).await?;
+        let _slot = self.admit_measurement(caller, operation, steps, deadline).await?;
         let is_wide = self.router.packs(steps);
         let (copied, page_keys) = (Vec::from_iter(copied_keys(steps).cloned()), if is_wide { PAGE_KEYS } else { 1 });
         let mut bytes = self.measure_keys(copied, page_keys, |_, value_bytes| value_bytes, deadline).await?;
@@ -110,10 +120,7 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<(), EtcdError> {
         let Some(available) = self.router.disk_space.history_bytes_max() else { return Ok(()) };
-        self.router
-            .allow(caller, operation, Requirement::EtcdSteps(steps), ReadConsistency::Linearizable, deadline)
-            .await?;
-        let _slot = self.admit(Kind::Other, deadline).await?;
+        let _slot = self.admit_measurement(caller, operation, steps, deadline).await?;
         let (mut spans, mut bytes) = (Vec::from_iter(deleted_ranges(steps).cloned()), 0);
         let mut is_stuck = false;
         while let Some(span) = spans.pop() {

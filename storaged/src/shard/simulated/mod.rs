@@ -38,12 +38,8 @@ struct SimWriter {
 }
 
 impl BatchWriter for SimWriter {
-    fn has_capacity(&self) -> bool {
-        self.in_flight.has_capacity()
-    }
-
-    fn oldest_age(&self) -> Duration {
-        self.in_flight.oldest_age()
+    fn in_flight(&self) -> &InFlight {
+        &self.in_flight
     }
 
     fn next_written(&mut self) -> Option<Written> {

@@ -58,10 +58,16 @@ fn age(started: &Instant) -> Duration {
 
 /// Writes batches durably, up to [`WRITES_MAX`] concurrently.
 pub(super) trait BatchWriter {
+    /// Returns the writes that have been started, and that `next_written` has not returned yet.
+    fn in_flight(&self) -> &InFlight;
     /// Returns whether another write may be started.
-    fn has_capacity(&self) -> bool;
+    fn has_capacity(&self) -> bool {
+        self.in_flight().has_capacity()
+    }
     /// Returns how long the oldest write has been in flight.
-    fn oldest_age(&self) -> Duration;
+    fn oldest_age(&self) -> Duration {
+        self.in_flight().oldest_age()
+    }
     /// Returns the next completed write, if any.
     fn next_written(&mut self) -> Option<Written>;
     /// Opens a segment for writing.

@@ -15,7 +15,6 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// Alignment of the addresses, offsets and lengths of O_DIRECT writes. It is sufficient for every device.
 const ALIGNMENT: usize = 4096;
@@ -58,12 +57,8 @@ impl Writer {
 }
 
 impl BatchWriter for Writer {
-    fn has_capacity(&self) -> bool {
-        self.in_flight.has_capacity()
-    }
-
-    fn oldest_age(&self) -> Duration {
-        self.in_flight.oldest_age()
+    fn in_flight(&self) -> &InFlight {
+        &self.in_flight
     }
 
     fn next_written(&mut self) -> Option<Written> {
@@ -165,6 +160,7 @@ mod tests {
     use futures::FutureExt;
     use mareedb_ipc::testing::NodeInProcess;
     use mareedb_ipc::{Role, Waiter};
+    use std::time::Duration;
 
     fn open_segment(writer: &mut Writer, segment: u64) -> io::Result<()> {
         writer.open(segment).now_or_never().expect("opening should complete immediately")

@@ -14,7 +14,6 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io;
 use std::rc::Rc;
-use std::time::Duration;
 
 /// Writes batches, and wakes the main loop when they are durable.
 pub struct Writer {
@@ -43,12 +42,8 @@ impl Writer {
 }
 
 impl BatchWriter for Writer {
-    fn has_capacity(&self) -> bool {
-        self.in_flight.has_capacity()
-    }
-
-    fn oldest_age(&self) -> Duration {
-        self.in_flight.oldest_age()
+    fn in_flight(&self) -> &InFlight {
+        &self.in_flight
     }
 
     fn next_written(&mut self) -> Option<Written> {
@@ -115,7 +110,7 @@ async fn put(file: &DmaFile, bytes: &[u8], offset: u64) -> io::Result<()> {
 }
 
 #[cfg(feature = "faults")]
-async fn sleep(delay: Duration) {
+async fn sleep(delay: std::time::Duration) {
     glommio::timer::sleep(delay).await;
 }
 

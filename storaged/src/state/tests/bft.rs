@@ -106,6 +106,11 @@ fn a_snapshot_is_installed_only_with_the_root_that_others_have_computed() {
     let at = chunk.entries.partition_point(|(key, _)| &key[..] < keys::FLOOR);
     chunk.entries.insert(at, (keys::FLOOR.into(), Bytes::from_static(&[0])));
     assert!(install(&chunk, seal).unwrap_err().contains("no seal covers"));
+    // The node could not be rolled back if it wrote value files at a level that the cluster has not reached.
+    let mut chunk = complete.clone();
+    assert_eq!(&chunk.entries[0].0[..], keys::LEVEL);
+    chunk.entries[0].1 = mareedb_ipc::wire::encode(&MONOTONIC_LEVEL).into();
+    assert!(install(&chunk, seal).unwrap_err().contains("a higher format level"));
     assert_eq!(receiver.applied(GROUP).unwrap().last_applied, None);
 
     receiver.finish_install(GROUP, install(&complete, seal).unwrap(), &meta).unwrap();

@@ -121,7 +121,11 @@ impl IncomingSnapshot {
     fn add_pairs(&mut self, chunk: &SnapshotChunk) -> Result<(), StoreError> {
         let entries = without_level(&chunk.entries)?;
         if entries.len() < chunk.entries.len() {
-            self.tree.values().set_level(records::read(&chunk.entries[0].1)?);
+            let level: u32 = records::read(&chunk.entries[0].1)?;
+            self.tree.values().set_level(level);
+            if let Some(seal) = &mut self.seal {
+                seal.level = seal.level.max(level);
+            }
         }
         // All pairs are checked before any is written.
         let mut last_key = self.last_key.clone();

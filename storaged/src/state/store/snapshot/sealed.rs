@@ -47,6 +47,8 @@ impl Hashing {
 pub(super) struct SealCheck {
     pub(super) expected: Head,
     tree: SealTree,
+    /// The highest format level that the sender has announced. It determines the format of the received value files.
+    pub(super) level: u32,
 }
 
 impl SealCheck {
@@ -68,6 +70,9 @@ impl SealCheck {
     /// Verifies the root. Must be called after the last pair.
     pub(super) fn check(&self, state: &StateRecord) -> Result<(), &'static str> {
         planted!(SnapshotBelieved => return Ok(()));
+        if self.level > state.level {
+            return Err("BFT-6: it announces a higher format level than its state has");
+        }
         if self.tree.head(state) == self.expected {
             return Ok(());
         }
@@ -123,6 +128,6 @@ impl Store {
     /// Returns an error if the replica does not exist or disk I/O fails.
     pub fn begin_sealed(&self, group: GroupId, install: RandomId, expected: Head) -> Result<(), StoreError> {
         let tree = SealTree::default();
-        self.begin_receiving(group, install, Purpose::Sealed, Some(SealCheck { expected, tree }))
+        self.begin_receiving(group, install, Purpose::Sealed, Some(SealCheck { expected, tree, level: 0 }))
     }
 }

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use mareedb_ipc::wire::stable::log::SnapshotChunk;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{NodeId, RandomId};
+use mareedb_planted::planted;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -66,18 +67,40 @@ pub(crate) struct Transfer {
     attempts: u32,
     /// The number of requests that arrived after their height had passed.
     rejections: u32,
+    /// The time for which more than f validators were computing the root at the requested height.
+    hashing_ms: u64,
+    /// The number of requests that timed out while the slower validators were still computing the root.
+    unfinished: u32,
     sent_at: u64,
     offers: BTreeMap<NodeId, (OfferStatus, u64)>,
     /// Senders that have failed at this height.
     failed: BTreeSet<NodeId>,
     /// The total number of failures per sender.
     failures: BTreeMap<NodeId, u64>,
+    /// The number of downloads per sender, including those of earlier transfers.
+    downloads: BTreeMap<NodeId, u64>,
     pub(crate) download: Option<Arc<Download>>,
     /// The error of the last failed transfer.
     pub(crate) failure: Option<String>,
 }
 
 impl Transfer {
+    /// Ends the transfer. BFT-24: the next one starts with other senders. Otherwise the same Byzantine ones could delay
+    /// each transfer until the blocks after its snapshot are purged.
+    pub(crate) fn end(&mut self) {
+        *self = Transfer { downloads: std::mem::take(&mut self.downloads), ..Transfer::default() };
+    }
+
+    /// Returns how long to wait for offers once at most f validators are still computing the root.
+    ///
+    /// BFT-24: these may be Byzantine, but they may also be honest and needed for f + 1 offers. Their delay grows with
+    /// the size of the data, so the timeout is a multiple of the time that the others took.
+    fn timeout_ms(&self) -> u64 {
+        let base_ms = TIMEOUT_MS << (self.attempts / 4).min(2);
+        planted!(SlowRootAbandoned => return base_ms);
+        base_ms.max(self.hashing_ms << (1 + 2 * self.unfinished.min(3)))
+    }
+
     /// Returns the height to request now, if a request is due. `height` is the highest height known to be decided, and
     /// `is_progressing` is whether blocks are being decided.
     pub(crate) fn next_request(
@@ -97,15 +120,18 @@ impl Transfer {
                 |predicate: fn(&OfferStatus) -> bool| self.offers.values().filter(|(it, _)| predicate(it)).count();
             let is_rejected =
                 count(|it| *it == OfferStatus::Unavailable) > config.validators().count() - config.tolerance() - 2;
+            let hashing = count(|it| *it == OfferStatus::Hashing);
             // Require f + 1 responses, so that Byzantine nodes alone cannot keep this node waiting.
-            let is_in_progress =
-                count(|it| *it == OfferStatus::Hashing) > config.tolerance() || seen < height.min(requested);
-            if is_in_progress {
+            if hashing > config.tolerance() {
+                self.hashing_ms += now.saturating_sub(since);
+            }
+            if hashing > config.tolerance() || seen < height.min(requested) {
                 self.requested = self.requested.map(|(height, _)| (height, now));
             } else if is_rejected {
                 (self.requested, self.rejections) = (None, self.rejections + 1);
-            } else if now > since + (TIMEOUT_MS << (self.attempts / 4).min(2)) {
+            } else if now > since + self.timeout_ms() {
                 (self.requested, self.attempts) = (None, self.attempts + 1);
+                self.unfinished += u32::from(hashing > 0 && self.hashing_ms > 0 && self.failed.is_empty());
                 // Byzantine nodes may not report that the request was too late.
                 self.rejections += u32::from(height > requested);
             }
@@ -118,7 +144,7 @@ impl Transfer {
             } else {
                 0
             };
-            (self.requested, self.sent_at) = (Some((height + ahead, now)), 0);
+            (self.requested, self.sent_at, self.hashing_ms) = (Some((height + ahead, now)), 0, 0);
             self.offers.clear();
             self.failed.clear();
         }
@@ -150,8 +176,9 @@ impl Transfer {
             .clone()
             .filter(|(node, _, offer)| self.download.is_none() && !self.failed.contains(node) && is_trusted(*offer));
         let failures = |node: &NodeId| self.failures.get(node).copied().unwrap_or(0);
-        let (from, handle, offer) = senders.min_by_key(|(node, ..)| failures(node))?;
+        let (from, handle, offer) = senders.min_by_key(|(node, ..)| (failures(node), self.downloads.get(node)))?;
         let failures = failures(&from);
+        *self.downloads.entry(from).or_default() += 1;
         let download = Arc::new(Download {
             from,
             install: RandomId::generate(),
@@ -185,18 +212,21 @@ impl Download {
             StorageResponse::Failed { message } => Err(message),
             _ => Ok(()),
         };
-        let (install, started) = (self.install, rt::now());
+        // Only the sender's time counts. A slow local disk would otherwise make every sender fail.
+        let (install, mut waited) = (self.install, Duration::ZERO);
         store(StorageRequest::BeginSealed { group: GROUP, install, seal: self.offer.seal }).await?;
         let bytes_max = self.offer.bytes + CHAIN_BYTES_PER_ENTRY * (self.offer.tip.entries + 1);
         let (mut cursor, mut number) = (Some(Bytes::new()), 0);
         while let Some(next) = cursor {
+            let started = rt::now();
             let chunk = self.read_chunk(io, route, handle, next).await?;
+            waited += rt::now().saturating_duration_since(started);
             let chunk_bytes: usize = chunk.entries.iter().map(|(key, value)| key.len() + value.len()).sum();
             let bytes = self.bytes.fetch_add(chunk_bytes as u64, Ordering::Relaxed) + chunk_bytes as u64;
             if bytes > bytes_max {
                 return Err("the snapshot is larger than the validators announced".into());
             }
-            if rt::now() > started + time_allowed(bytes, failures) {
+            if waited > time_allowed(bytes, failures) {
                 return Err("the sender is too slow".into());
             }
             cursor = chunk.next.clone();

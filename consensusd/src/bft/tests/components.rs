@@ -124,6 +124,27 @@ fn late_snapshot_request_is_retried_further_ahead_despite_silent_peers() {
     }
 }
 
+/// BFT-24: three of ten validators are silent, so the offer of one of the three slower honest ones is needed.
+#[test]
+fn snapshot_request_waits_for_slower_validators_in_proportion_to_the_faster_ones() {
+    let (chain, mut transfer, mut second) = (Chain::new(10), Transfer::default(), 1);
+    let ready = OfferStatus::Ready(RandomId(1), Box::new(chain.offer()));
+    let mut requested = transfer.next_request(second, false, &chain.config, second * 1_000).unwrap();
+    // The faster validators need 20 s. The others never finish, as Byzantine ones would not.
+    for expected_wait in [40, 160] {
+        let (started, height) = (second, requested);
+        while requested == height {
+            second += 1;
+            for node in 1..=6 {
+                let status = if node <= 3 && second > started + 20 { ready.clone() } else { OfferStatus::Hashing };
+                transfer.on_offer(NodeId(node), height, status, second * 1_000);
+            }
+            requested = transfer.next_request(second, false, &chain.config, second * 1_000).unwrap();
+        }
+        assert_eq!(second - started, 20 + expected_wait + 1, "BFT-24");
+    }
+}
+
 #[test]
 fn newer_height_is_requested_within_seconds_after_a_long_halt() {
     let (config, mut transfer) = (Chain::new(7).config, Transfer::default());

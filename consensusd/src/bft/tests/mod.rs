@@ -14,12 +14,14 @@ use super::validation::ValidationContext;
 use crate::bft_types::block::{ApprovedChange, Block, Body, Bundle, BundleHead, Header};
 use crate::bft_types::config::{Change, ClusterConfig, Settings};
 use crate::bft_types::keys::Keys;
+use crate::bft_types::messages::Offer;
 use crate::bft_types::tip::{Tip, first_block};
 use crate::bft_types::vote::{Certificate, Signatures, SignedVote, Slot, Step, Vote};
 use crate::members::{MemberRecord, NodeInfo, NodeState, incarnation_of};
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
 use mareedb_ipc::wire::stable::command::{Command, MONOTONIC_LEVEL, Op, Rules, SessionRef, Txn, encode_command};
+use mareedb_ipc::wire::stable::tamperlock::Head;
 use mareedb_ipc::wire::{NodeId, RandomId};
 use mareedb_trust::hash::Hash;
 use std::sync::Arc;
@@ -102,6 +104,11 @@ impl Chain {
         block.header.change = Some(Box::new(ApprovedChange { change, approvals }));
         self.decide(block);
         self
+    }
+
+    /// Returns an offer of an empty snapshot at the tip.
+    pub(super) fn offer(&self) -> Offer {
+        Offer { tip: self.tip.clone(), config: self.config.clone(), seal: Head { size: 0, root: [0; 32] }, bytes: 0 }
     }
 
     pub(super) fn keys_of(&self, node: u64) -> Keys {

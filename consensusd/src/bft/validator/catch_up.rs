@@ -2,7 +2,6 @@
 
 use super::{Event, Validator};
 use crate::bft::io::{GROUP, To};
-use crate::bft::sync::snapshot_transfer::Transfer;
 use crate::bft_types::block::{Block, block_capacity};
 use crate::bft_types::messages::Message;
 use crate::bft_types::tip::blocks_of;
@@ -117,6 +116,9 @@ impl Validator {
     /// snapshot.
     pub(super) fn catch_up(&mut self) {
         self.offers.expire(self.now);
+        while let Some((node, hash)) = self.offers.hash(self.now) {
+            self.tasks.spawn(async move { Event::Prepared(node, hash.await) });
+        }
         let is_far = self.is_far_behind() || self.abstention().is_some();
         if self.accepts_blocks()
             && let Some(node) = self.fetch.next(self.tip.height, &self.peers, is_far, self.now)
@@ -124,13 +126,13 @@ impl Validator {
             self.send(To::One(node), Message::Fetch(self.tip.entries));
         }
         let confirmed = self.peers.confirmed_height(&self.config, self.now);
-        if confirmed <= self.tip.height {
+        // Without fresh statuses the height is 0, which must not cancel a request whose root is being computed.
+        if (1..=self.tip.height).contains(&confirmed) {
             self.fetch.purged.clear();
         }
         let needs_snapshot = self.tip.height == 0 || self.fetch.purged.len() > self.config.tolerance();
         if !needs_snapshot && !self.host_state.needs_rebuild && self.transfer.download.is_none() {
-            self.transfer = Transfer::default();
-            return;
+            return self.transfer.end();
         }
         let height = confirmed.max(self.tip.height);
         let has_voted = |node| {
@@ -158,9 +160,9 @@ impl Validator {
     /// Pins the state for the members that wait for this tip.
     pub(super) fn pin_snapshots(&mut self) {
         while !self.is_installing
-            && let Some((node, hash)) = self.offers.pin((&self.tip, &self.config), &self.storage, self.now)
+            && let Some((node, pin)) = self.offers.pin((&self.tip, &self.config), &self.storage, self.now)
         {
-            self.tasks.spawn(async move { Event::Hashed(node, hash.await) });
+            self.tasks.spawn(async move { Event::Prepared(node, pin.await) });
         }
     }
 
@@ -175,7 +177,7 @@ impl Validator {
         if result.is_err() || !is_ahead && !self.host_state.needs_rebuild {
             self.io.link.request_later(StorageRequest::CloseSnapshot { snapshot: install });
             return match result {
-                Ok(()) => self.transfer = Transfer::default(),
+                Ok(()) => self.transfer.end(),
                 failed => self.snapshot_installed(failed, false),
             };
         }
@@ -208,7 +210,7 @@ impl Validator {
         let (from, offer) = (self.config.name(download.from), &download.offer);
         match result {
             Ok(()) => {
-                self.transfer = Transfer::default();
+                self.transfer.end();
                 self.retention.first = self.retention.first.max(offer.tip.entries);
                 // Avoid another transfer before the main loop notices that the quarantine is over.
                 self.host_state.needs_rebuild = false;

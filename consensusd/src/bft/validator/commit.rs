@@ -14,6 +14,7 @@ use crate::group::{ENTRIES_MAX, ENTRIES_RETAINED};
 use crate::rt;
 use mareedb_ipc::wire::LogPosition;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse, ToStorage};
+use std::ops::Range;
 
 /// Interval between checks of whether to purge the log.
 const PURGE_MS: u64 = 500;
@@ -33,6 +34,15 @@ impl Retention {
     pub(super) fn new(first: u64) -> Retention {
         Retention { first, last_block: first, is_purging: false, next_check_at: 0 }
     }
+}
+
+/// Returns the oldest of the indexes that members need which a log with the entries `log` can retain.
+///
+/// BFT-24: a full log gives up only its older half. A Byzantine node can fill the log by claiming to lag, and would
+/// otherwise have the blocks purged that an honest member needs after its snapshot.
+pub(super) fn oldest_retained(needed: impl Iterator<Item = u64>, log: Range<u64>, is_full: bool) -> Option<u64> {
+    let oldest = if is_full { log.start.midpoint(log.end) } else { log.start };
+    needed.filter(|index| *index >= oldest).min()
 }
 
 impl Validator {
@@ -147,8 +157,8 @@ impl Validator {
         let kept = if entries > ENTRIES_MAX { ENTRIES_RETAINED } else { entries };
         let kept = kept.min(entries * self.host_state.log_share / 1000);
         let reported = self.peers.active(self.now).map(|(.., status)| status.entries);
-        let needed = reported.filter(|needed| *needed >= self.retention.first).chain(self.offers.first_needed_index());
-        let needed = needed.min().filter(|_| !self.host_state.is_log_full);
+        let needed = reported.chain(self.offers.needed_indexes());
+        let needed = oldest_retained(needed, self.retention.first..self.tip.entries, self.host_state.is_log_full);
         let applied = self.storage.applied().map_or(0, |at| at.index + 1);
         let first = self
             .tip
@@ -182,6 +192,10 @@ impl Validator {
         if let Some(upto) = upto.filter(|upto| can_purge && upto.index >= self.retention.first) {
             self.retention.first = upto.index + 1;
             self.storage.write(ToStorage::Purge { group: GROUP, upto });
+            if self.host_state.is_log_full {
+                // The log counts as full until storaged has deleted the files.
+                self.retention.next_check_at = self.now + PURGE_MS;
+            }
         }
     }
 }

@@ -31,6 +31,8 @@ const BEHIND_MAX: u64 = 4;
 /// Maximum number of proposals validated per round. A second one is evidence of equivocation, but may still be decided
 /// (BFT-14).
 const PROPOSALS_MAX: usize = 2;
+/// Maximum time for which a joining member's seal defers the next one, because the member may never finish it.
+const JOINER_SEAL_MS: u64 = 600_000;
 
 /// A height that is being decided.
 pub(super) struct Height {
@@ -79,10 +81,16 @@ impl Validator {
         self.propose_ms + ROUND_TRIPS * self.host_state.round_trip_ms + transfer_ms
     }
 
-    /// Returns whether a block with this [`Header::clock_ms`] may request a seal. A new seal would discard one that is
-    /// still being computed.
+    /// Returns whether a seal in a block with this [`Header::clock_ms`] would discard one that is still being computed.
+    /// BFT-24: by requesting seals, a Byzantine node could otherwise keep a slow member from ever joining.
+    fn defers_seal(&self, clock_ms: u64) -> bool {
+        let awaits_joiner = self.host_state.is_joiner_sealing && clock_ms < self.tip.sealed_ms + JOINER_SEAL_MS;
+        self.host_state.is_sealing || awaits_joiner
+    }
+
+    /// Returns whether a block with this [`Header::clock_ms`] may request a seal.
     fn may_seal(&self, clock_ms: u64) -> bool {
-        !self.host_state.is_sealing && clock_ms >= self.tip.sealed_ms + SEAL_GAP_MS
+        !self.defers_seal(clock_ms) && clock_ms >= self.tip.sealed_ms + SEAL_GAP_MS
     }
 
     fn wants_block(&self) -> bool {
@@ -345,7 +353,9 @@ impl Validator {
         if signed.vote.valid_round.is_none() && (self.is_stale(header) || self.locks_member_out(header)) {
             return Ok(());
         }
-        let must_wait = self.is_early(header) || header.seals && self.host_state.is_sealing;
+        // Others may be locked on a re-proposed block. Deferring it would halt the cluster for as long as a seal takes.
+        let is_new_seal = header.seals && signed.vote.valid_round.is_none();
+        let must_wait = self.is_early(header) || is_new_seal && self.defers_seal(header.clock_ms());
         if slot.round > height.core.round() || is_new && must_wait {
             self.future_messages.push(from, Message::Proposal(signed, block));
             return Ok(());

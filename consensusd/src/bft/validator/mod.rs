@@ -33,7 +33,7 @@ use super::storage::Storage;
 use super::storage::journal::{Entry, Journal};
 use super::storage::recovery::Restored;
 use super::sync::block_fetch::BlockFetcher;
-use super::sync::snapshot_offers::{Hashed, Offers};
+use super::sync::snapshot_offers::{Offers, Prepared};
 use super::sync::snapshot_transfer::Transfer;
 use super::validation::ValidationContext;
 use super::vote_history::VoteHistory;
@@ -70,6 +70,8 @@ const SEAL_CALLS_MAX: usize = 64;
 pub struct HostState {
     /// Whether storaged is computing a seal.
     pub is_sealing: bool,
+    /// Whether a joining member is computing a seal, which it needs in order to become a validator.
+    pub is_joiner_sealing: bool,
     /// Whether the replica is quarantined.
     pub is_quarantined: bool,
     /// Whether the replica should be rebuilt from a snapshot now.
@@ -90,7 +92,7 @@ pub struct HostState {
 enum Event {
     /// Log entries read for a lagging member, starting at the given index.
     Read(NodeId, u64, Vec<LogEntry>),
-    Hashed(NodeId, Hashed),
+    Prepared(NodeId, Prepared),
     Received(Result<(), String>),
     /// The result of installing a snapshot, and whether the snapshot is ahead of the log.
     Installed(Result<(), String>, bool),
@@ -372,8 +374,8 @@ impl Validator {
     fn handle_event(&mut self, event: Event) {
         match event {
             Event::Read(node, from, entries) => self.blocks_read(node, from, &entries),
-            Event::Hashed(node, hashed) => {
-                if let Some((height, status)) = self.offers.on_hashed(node, hashed, self.now) {
+            Event::Prepared(node, prepared) => {
+                if let Some((height, status)) = self.offers.on_prepared(node, prepared, self.now) {
                     self.send(To::One(node), Message::Snapshot(height, status));
                 }
             }

@@ -3,18 +3,18 @@
 
 use super::*;
 use crate::bft::storage::recovery::{RECOVERY_RECORD, RecoveryRecord};
+use crate::bft::sync::snapshot_offers::Pinned;
 use crate::bft::sync::snapshot_transfer::Download;
 use crate::bft::tests::{CLUSTER, Chain, secret};
 use crate::bft_types::block::{ApprovedChange, Block};
 use crate::bft_types::config::Change;
 use crate::bft_types::keys::Purpose;
-use crate::bft_types::messages::{LimitReport, Offer};
+use crate::bft_types::messages::{LimitReport, Offer, OfferStatus};
 use crate::bft_types::vote::{Signatures, Slot, Vote};
 use crate::clock::HybridClock;
 use crate::gateway_replies::GatewayReplies;
 use crate::storage::log_link::LogLink;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::stable::tamperlock::Head;
 use mareedb_ipc::wire::storage::{FromStorage, StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::{RandomId, decode};
 use mareedb_ipc::{Channel, Outbox, Role};
@@ -211,8 +211,8 @@ async fn the_tip_is_saved_before_a_rebuild() {
     fixture.deliver(0..1, 0, Step::Propose, &block);
     fixture.deliver(0..5, 0, Step::Precommit, &block);
     let (validator, mut storage) = (&mut fixture.validator, fixture.node.attach(Role::Storage));
-    let (tip, config) = (validator.tip.clone(), validator.config.clone());
-    let offer = Offer { tip: tip.clone(), config, seal: Head { size: 0, root: [0; 32] }, bytes: 0 };
+    let tip = validator.tip.clone();
+    let offer = Offer { tip: tip.clone(), ..fixture.chain.offer() };
     let download = Download { from: fixture.nodes[0], install: RandomId(1), offer, bytes: 0.into() };
     validator.transfer.download = Some(Arc::new(download));
     validator.host_state.needs_rebuild = true;
@@ -236,4 +236,92 @@ async fn the_tip_is_saved_before_a_rebuild() {
         }
     }
     panic!("no rebuild was requested");
+}
+
+/// BFT-14, BFT-24
+#[tokio::test]
+async fn a_members_pause_delays_the_root_but_not_the_pin() {
+    let mut fixture = Fixture::new();
+    let (member, config) = (fixture.nodes[0], &fixture.chain.config);
+    let (offers, storage) = (&mut fixture.validator.offers, &fixture.validator.storage);
+    let pin = |offers: &mut Offers, height: u64, now: u64| {
+        let tip = Tip { height, ..fixture.chain.tip.clone() };
+        assert_eq!(offers.on_request(member, height, &tip, now), None, "BFT-24: height {height} is not pinned");
+        assert!(offers.pin((&tip, config), storage, now).is_some());
+        let pinned = Box::new(Pinned { snapshot: RandomId(height.into()), tip, config: config.clone() });
+        assert_eq!(offers.on_prepared(member, Prepared::Pinned(Some(pinned)), now), None);
+    };
+    pin(offers, 1, 0);
+    assert!(offers.hash(0).is_some());
+    // The computation is abandoned after 4 s, so the pause lasts until 12 s.
+    pin(offers, 2, 4_000);
+    pin(offers, 3, 8_000);
+    assert!(offers.hash(11_999).is_none());
+    assert!(offers.hash(12_000).is_some());
+    assert_eq!(offers.on_prepared(member, Prepared::Hashed(RandomId(1), None), 12_000), None);
+    let offer = Box::new(fixture.chain.offer());
+    let status = offers.on_prepared(member, Prepared::Hashed(RandomId(3), Some(offer.clone())), 13_000);
+    assert_eq!(status, Some((3, OfferStatus::Ready(RandomId(3), offer))));
+    pin(offers, 4, 13_000);
+    assert!(offers.hash(14_999).is_none());
+}
+
+/// BFT-24
+#[tokio::test]
+async fn successive_transfers_use_different_senders() {
+    let mut fixture = Fixture::new();
+    let Validator { transfer, config, io, me, .. } = &mut fixture.validator;
+    let mut senders = BTreeSet::new();
+    for _ in 0..3 {
+        assert_eq!(transfer.next_request(1, false, config, 1_000), Some(1));
+        for node in &fixture.nodes[..3] {
+            transfer.on_offer(*node, 1, OfferStatus::Ready(RandomId(1), Box::new(fixture.chain.offer())), 1_000);
+        }
+        assert!(transfer.start(*me, config, io).is_some());
+        senders.insert(transfer.download.as_ref().unwrap().from);
+        transfer.end();
+    }
+    assert_eq!(senders.len(), 3);
+}
+
+/// BFT-24
+#[test]
+fn a_full_log_still_retains_the_blocks_after_a_recent_snapshot() {
+    // An offer whose blocks are gone, a Byzantine node's claim, and an honest member's snapshot.
+    let needed = [50, 100, 800];
+    assert_eq!(commit::oldest_retained(needed.into_iter(), 100..1_000, false), Some(100));
+    assert_eq!(commit::oldest_retained(needed.into_iter(), 100..1_000, true), Some(800));
+    assert_eq!(commit::oldest_retained([549].into_iter(), 100..1_000, true), None, "the log must shrink by half");
+}
+
+/// Returns a fixture, and a block that requests a seal `after_ms` after the last one.
+fn with_seal_block(after_ms: u64) -> (Fixture, Block) {
+    let mut chain = Chain::new(7);
+    chain.tip.sealed_ms = chain.tip.time_ms;
+    let fixture = Fixture::on(chain);
+    let mut block = fixture.block(after_ms);
+    block.header.seals = true;
+    (fixture, block)
+}
+
+/// BFT-24
+#[tokio::test]
+async fn a_seal_waits_for_that_of_a_joining_member_but_not_forever() {
+    for (is_joiner_sealing, after_ms, gets_vote) in [(false, 2_000, true), (true, 2_000, false), (true, 600_000, true)]
+    {
+        let (mut fixture, block) = with_seal_block(after_ms);
+        fixture.validator.host_state.is_joiner_sealing = is_joiner_sealing;
+        assert_eq!(fixture.votes_for(&block), gets_vote, "{is_joiner_sealing} {after_ms}");
+    }
+}
+
+#[tokio::test]
+async fn a_sealing_validator_defers_a_new_seal_but_not_one_that_is_proposed_again() {
+    let (mut fixture, block) = with_seal_block(2_000);
+    fixture.validator.host_state.is_sealing = true;
+    assert!(!fixture.votes_for(&block));
+    fixture.deliver(1..4, 1, Step::Prevote, &block);
+    fixture.deliver(1..2, 1, Step::Propose, &block);
+    fixture.deliver(0..5, 1, Step::Precommit, &block);
+    assert_eq!(fixture.validator.tip().block, block.header.id());
 }

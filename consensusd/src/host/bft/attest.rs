@@ -44,7 +44,7 @@ pub(crate) fn attest_requested(
     call: u64,
     request: AttestRequest,
 ) {
-    let (rpc, addr, permit) = (io.rpc.clone(), addr.to_owned(), tamperlock.request_permit(addr));
+    let (rpc, addr, permit) = (io.rpc.clone(), addr.to_owned(), tamperlock.request_permit(addr, 1));
     let attestation = validator.filter(|_| permit.is_some()).map(|validator| {
         let index = request.at.is_none().then(|| validator.confirmed_index());
         validator.attester().respond(request, async { index.ok_or(ConsensusError::NotReady)?.await })

@@ -9,6 +9,7 @@ mod upgrade;
 
 use super::cluster::Cluster;
 use super::events::Event;
+use super::groups::caught_up_joiners;
 use super::io::Io;
 use super::log_retention::is_log_too_large;
 use super::node::Node;
@@ -251,6 +252,7 @@ impl BftMode {
             is_clock_behind: health.clocks.is_behind(io, cluster),
             common_level: common_level(cluster),
             is_sealing: tamperlock.is_sealing(GROUP),
+            is_joiner_sealing: caught_up_joiners(validator).any(|node| tamperlock.is_member_sealing(GROUP, node)),
             is_quarantined: tamperlock.quarantine(GROUP).is_some(),
             needs_rebuild: tamperlock.needs_snapshot(GROUP),
             is_log_full: is_log_too_large(io, 0, validator.log_entries()),

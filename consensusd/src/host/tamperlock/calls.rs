@@ -17,6 +17,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// Maximum number of concurrent calls from gatewayd. Each peer may have twice as many, so that client calls leave
 /// capacity for comparisons.
 pub(super) const CALLS_MAX: usize = 64;
+/// BFT-14: the number of requests as which a snapshot chunk counts in BFT mode. An honest member reads one at a time.
+/// storaged serves chunks in order, so a long queue of them would starve the other members' transfers.
+const BFT_CHUNK_REQUESTS: u32 = 32;
 
 impl TamperLock {
     /// Acquires a permit for a call from gatewayd. Returns `None` if too many calls are in flight.
@@ -24,12 +27,13 @@ impl TamperLock {
         self.calls.clone().try_acquire_owned().ok()
     }
 
-    /// Acquires a permit for a request from the member at `addr`. Returns `None` if it has too many in flight.
-    pub(crate) fn request_permit(&mut self, addr: &str) -> Option<OwnedSemaphorePermit> {
+    /// Acquires a permit for `requests` requests from the member at `addr`. Returns `None` if it has too many in
+    /// flight.
+    pub(crate) fn request_permit(&mut self, addr: &str, requests: u32) -> Option<OwnedSemaphorePermit> {
         let all = &mut self.requests;
         all.retain(|_, permits| permits.available_permits() < 2 * CALLS_MAX);
         let permits = all.entry(addr.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(2 * CALLS_MAX)));
-        permits.clone().try_acquire_owned().ok()
+        permits.clone().try_acquire_many_owned(requests).ok()
     }
 }
 
@@ -71,7 +75,8 @@ impl ChainHandler<'_> {
             }
             _ => group,
         };
-        let permit = self.tamperlock.request_permit(addr);
+        let is_bft_chunk = self.io.config.cluster.bft_mode && matches!(request, ChainRequest::ReadSnapshot { .. });
+        let permit = self.tamperlock.request_permit(addr, if is_bft_chunk { BFT_CHUNK_REQUESTS } else { 1 });
         #[cfg(any(feature = "faults", feature = "simulation"))]
         let byzantine_behaviour = self.engine.validator().and_then(crate::bft::Validator::misbehaviour);
         let (rpc, addr) = (self.io.rpc.clone(), addr.to_owned());

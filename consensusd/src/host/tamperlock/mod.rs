@@ -170,6 +170,11 @@ impl TamperLock {
         self.chain_status(group).is_some_and(|status| status.is_sealing)
     }
 
+    /// Whether `node` has reported that it is computing a seal.
+    pub(super) fn is_member_sealing(&self, group: GroupId, node: NodeId) -> bool {
+        self.chains.get(&group).and_then(|chain| chain.monitor.last_report_of(node)).is_some_and(|it| it.is_sealing)
+    }
+
     /// Whether the validator should now replace this node's replica of a group with a snapshot.
     pub(super) fn needs_snapshot(&self, group: GroupId) -> bool {
         self.chains.get(&group).is_some_and(|chain| chain.rebuild.needs_snapshot)

@@ -51,10 +51,7 @@ def find_executables() -> dict[str, str]:
 def run_test(entry: Entry, executable: str) -> subprocess.CompletedProcess[str]:
     with tempfile.TemporaryDirectory() as directory:
         arguments = [f"::{entry.test}", "--nocapture", "--include-ignored"]
-        if entry.target == "simulation":
-            # These tests are not in a module.
-            arguments[0] = entry.test
-        elif entry.target == "chaos":
+        if entry.target == "chaos":
             arguments = [*CHAOS_OPTIONS.split(), *entry.test.split(), "--dir", directory]
         return subprocess.run(
             ["timeout", "--verbose", "--kill-after=5", str(LIMIT_S), executable, *arguments],

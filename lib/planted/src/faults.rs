@@ -126,6 +126,8 @@ faults! {
     FloorIgnored,
     /// A split completes before a majority holds the child (PART-3).
     SplitEndsEarly,
+    /// A node that missed a split creates its replica of the child only after the child's leader has reported (LIVE-4).
+    FinishedSplitIgnored,
     /// The child of a split does not inherit the idempotency keys (ONCE-1).
     KeysNotInherited,
     /// A node drops its replica as soon as the metadata record marks it as leaving (PART-5).
@@ -273,7 +275,6 @@ faults! {
     ExpiryNotProposed,
     FinishRepeated,
     FinishSkipsDecision,
-    FinishedSplitIgnored,
     FloorBeforeFinish,
     GenesisByMajority,
     GetIgnoresHolds,

@@ -57,6 +57,8 @@ pub struct Cluster {
     pub needs_seal: Cell<bool>,
     /// A node whose chain reports for one group are lost.
     pub loses_chain_reports: Cell<Option<(usize, GroupId)>>,
+    /// The nodes that neither send nor receive requests of the meta group.
+    pub without_meta_group: RefCell<Vec<usize>>,
     rng: RefCell<Random>,
 }
 
@@ -97,6 +99,7 @@ impl Cluster {
             wiped: Cell::new(None),
             needs_seal: Cell::new(false),
             loses_chain_reports: Cell::new(None),
+            without_meta_group: RefCell::default(),
             rng: RefCell::new(Random::of(seed, 4)),
             plan,
         })

@@ -8,6 +8,7 @@ use crate::cluster::Cluster;
 use crate::discovery::Discovered;
 use crate::executor::yield_now;
 use crate::idle_partitions;
+use crate::missed_split;
 use crate::network::{ConnectionKey, Sent, down_reason};
 use crate::node::Node;
 use bytes::Bytes;
@@ -144,7 +145,9 @@ fn turn(cluster: &Rc<Cluster>, number: usize, rings: &mut Rings) -> Result<bool,
         while let Some((message, end)) = channel.1.try_recv::<PeerOut>()? {
             channel.1.release(end);
             let PeerOut::Frame { addr, frame } = message;
-            if !idle_partitions::is_lost_report(cluster, number, &frame) {
+            if !idle_partitions::is_lost_report(cluster, number, &frame)
+                && !missed_split::is_lost(cluster, number, &addr, &frame)
+            {
                 send_or_report(cluster, number, addr, bulk, frame);
             }
         }

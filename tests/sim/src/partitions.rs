@@ -47,6 +47,8 @@ pub struct Partitioned {
     pub is_about_transactions: bool,
     /// Whether the hazards of those transactions are staged before the random faults.
     pub stages_hazards: bool,
+    /// Whether a node misses a split before the random faults.
+    pub stages_missed_split: bool,
 }
 
 impl Partitioned {
@@ -89,6 +91,7 @@ pub fn plan(seed: u64) -> Plan {
             has_operator: true,
             is_about_transactions: false,
             stages_hazards: false,
+            stages_missed_split: seed % 8 == 5 && plan.machines() == REPLICAS && plan.byte_ns == 0 && !plan.fault_free,
         }),
         ..plan
     }
@@ -98,7 +101,7 @@ pub fn plan(seed: u64) -> Plan {
 pub fn plan_with_etcd(seed: u64) -> Plan {
     let mut plan = plan(seed);
     if let Some(settings) = &mut plan.partitions {
-        settings.has_etcd = true;
+        (settings.has_etcd, settings.stages_missed_split) = (true, false);
         if seed.is_multiple_of(2) {
             (settings.spreads, settings.split_bytes, settings.has_operator) = (false, 0, false);
         }
@@ -127,6 +130,7 @@ pub fn plan_with_transactions(seed: u64) -> Plan {
             split_bytes: 0,
             is_about_transactions: true,
             stages_hazards,
+            stages_missed_split: false,
             ..it
         }),
         ..plan

@@ -313,6 +313,11 @@ impl Plan {
         self.partitions.is_some_and(|it| it.stages_hazards)
     }
 
+    /// Returns whether the run starts with the scenario of [`crate::missed_split`].
+    pub fn stages_missed_split(&self) -> bool {
+        self.partitions.is_some_and(|it| it.stages_missed_split)
+    }
+
     /// Returns the total number of nodes, including spares.
     pub fn machines(&self) -> usize {
         self.nodes + self.spares

@@ -96,7 +96,7 @@ pub fn symptoms(fault: Fault) -> &'static [&'static str] {
         Fault::RejectedSealsCount => &["LIVE-10"],
         Fault::KeysNotInherited => &["ONCE-1"],
         // The partition is permanently leaderless.
-        Fault::DropsUnconfirmed => &["LIVE"],
+        Fault::DropsUnconfirmed | Fault::FinishedSplitIgnored => &["LIVE"],
         Fault::RetryIgnoresHold => &["ONCE-1"],
         Fault::HoldNeverExpires => &["TXN-3"],
         Fault::FinishRepeated => &["TXN-4"],
@@ -144,6 +144,7 @@ pub fn requires_partitions(fault: Fault) -> bool {
             | Fault::SplitUnfrozen
             | Fault::TicketCached
             | Fault::SplitEndsEarly
+            | Fault::FinishedSplitIgnored
             | Fault::KeysNotInherited
             | Fault::DropsUnconfirmed
             | Fault::SleepsUnheard
@@ -171,6 +172,7 @@ pub fn can_detect(fault: Fault, plan: &Plan) -> bool {
         | Fault::PreviousReportCounts
         | Fault::RejectedSealsCount => plan.partitions.is_some_and(|it| it.spreads) && plan.machines() > 3,
         Fault::SplitUnfrozen => plan.think_ms <= 150 && plan.write_us >= 2_000,
+        Fault::FinishedSplitIgnored => plan.stages_missed_split(),
         Fault::NotAsked => plan.kinds == [Kind::OldDisk],
         // The height must still be undecided when the node restarts.
         Fault::SentBeforeDurable => plan.kinds.contains(&Kind::Nodes) && plan.write_us > 10_000,

@@ -7,7 +7,9 @@ use crate::early_loss::EarlyLoss;
 use crate::executor::{Executor, Panicked};
 use crate::node::Node;
 use crate::plan::Plan;
-use crate::{bft, holds, idle_partitions, nemesis, operator, panics, partitions, rebuilds, tamper, trace};
+use crate::{
+    bft, holds, idle_partitions, missed_split, nemesis, operator, panics, partitions, rebuilds, tamper, trace,
+};
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::world;
@@ -229,6 +231,9 @@ impl Run {
         }
         if cluster.plan.stages_hazards() && !self.is_violated() {
             self.stage_hazards()?;
+        }
+        if cluster.plan.stages_missed_split() && !self.is_violated() {
+            missed_split::check(cluster, self.seed)?;
         }
         if self.is_violated() {
             return Ok(());

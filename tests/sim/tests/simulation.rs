@@ -72,9 +72,9 @@ fn no_split_or_move_breaks_a_promise() -> Result<(), Failed> {
     simulate(&["--partitions", "--seeds", "0..2"])
 }
 
-/// In this seed, one node misses a split, and another is lost before the coordinator learns that the split is done.
+/// This seed stages a missed split. It is also the seed of `FinishedSplitIgnored`, which must pass without that fault.
 fn a_node_that_missed_a_split_helps_to_elect_a_leader() -> Result<(), Failed> {
-    simulate(&["--partitions", "--seeds", "13004"])
+    simulate(&["--partitions", "--seeds", "45"])
 }
 
 fn transactions_across_partitions_are_serializable() -> Result<(), Failed> {

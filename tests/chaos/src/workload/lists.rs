@@ -1,6 +1,9 @@
 //! The list-append workload, whose transactions atomically read and append to several lists.
 //!
 //! The database has no append operation, so a client reads the lists and writes the extended lists if none has changed.
+//!
+//! A transaction stays within a group of lists, and more clients get more groups. A linearizability checker has to
+//! search a whole group at once, which is feasible only with few concurrent transactions.
 
 use super::{LISTS, Object, Worker, malformed, no_effect_yet};
 use crate::client::{Compare, Failure, Reply, Request, Step};
@@ -25,8 +28,12 @@ fn text(list: &[u64]) -> String {
 impl Worker {
     pub(super) async fn lists(&mut self) -> bool {
         let mut steps = Vec::new();
+        let groups = self.workload.list_groups();
+        let group = self.random.below(groups);
         for _ in 0..=self.random.below(3) {
-            let key = self.name("l", LISTS);
+            // The groups are interleaved, so that one boundary divides all of them.
+            let number = self.random.below(LISTS) * groups + group;
+            let key = self.numbered("l", number);
             // A database transaction can write each key only once.
             let appended = |step: &MicroOp| matches!(step, MicroOp::Append { key: of, .. } if *of == key);
             if self.random.percent(55) && !steps.iter().any(appended) {

@@ -124,6 +124,11 @@ impl Workload {
         u64::try_from(passed).unwrap_or(u64::MAX)
     }
 
+    /// Returns the number of groups of [`LISTS`] lists in a generation.
+    fn list_groups(&self) -> u64 {
+        self.clients.div_ceil(DEFAULT_CLIENTS)
+    }
+
     fn long_set(&self, generation: u64) -> String {
         format!("{}/long{:03}", self.label, generation / LONG_SET_GENERATIONS)
     }
@@ -143,7 +148,7 @@ impl Workload {
             0..3 => format!("{label}/0/b/a{}", random.pick(&[1, 3, 4])),
             3..6 => format!("{label}/{generation}/s000{}/3", random.below(SETS)),
             6 => format!("{label}/{generation}/c0001"),
-            7 => format!("{label}/{generation}/l0003"),
+            7 => format!("{label}/{generation}/l{:04}", self.list_groups() * LISTS / 2),
             8 => format!("{label}/{generation}/r0005"),
             _ => format!("programs-{label}/{}", random.pick(&["", "lock", "ttl/3"])),
         }
@@ -290,9 +295,14 @@ impl Worker {
     }
 
     /// Picks a random object name in the current generation. With the default number of clients there are `count`
-    /// names. All have the same length, so none is a prefix of another.
+    /// names.
     fn name(&mut self, family: &str, count: u64) -> String {
         let number = self.random.below(count * self.workload.clients.max(DEFAULT_CLIENTS) / DEFAULT_CLIENTS);
+        self.numbered(family, number)
+    }
+
+    /// Returns an object name in the current generation. All have the same length, so none is a prefix of another.
+    fn numbered(&self, family: &str, number: u64) -> String {
         let Workload { label, .. } = &*self.workload;
         format!("{label}/{}/{family}{number:04}", self.generation)
     }

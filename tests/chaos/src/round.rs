@@ -204,10 +204,10 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         });
         let unread = join_all(reads).await.into_iter().filter_map(Result::err);
         findings.extend(unread.map(|it| Finding::new("LIVE-4", format!("cannot read after healing: {it}"))));
-        let is_tampered =
-            injected_faults.iter().any(|fault| fault.kind == "odd-outcome" || fault.kind == "tree-edited");
+        let tamperings = injected_faults.iter().filter(|fault| matches!(fault.kind, "odd-outcome" | "tree-edited"));
+        let tampered_at = tamperings.map(|fault| acks.started() + Duration::from_millis(fault.started_ms)).min();
         if let Some(programs) = programs {
-            checked = Box::pin(programs.check(cluster, is_tampered)).await;
+            checked = Box::pin(programs.check(cluster, tampered_at)).await;
             findings.append(&mut checked.findings);
         }
         findings.extend(heads.check(cluster).await.err());

@@ -168,6 +168,10 @@ fn add_all(
     context: &ApplyContext,
 ) -> Result<(), StoreError> {
     for record in new.unwrap_or_default() {
+        planted!(RestoreOmitsKeys if matches!(record, Record::Item(_)) => {
+            restore.records += 1;
+            continue;
+        });
         add(batch, record, context)?;
         restore.records += 1;
     }

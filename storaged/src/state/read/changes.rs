@@ -235,6 +235,7 @@ pub(crate) fn page(
     // WATCH-1: the oldest revision in `view` is consistent with the tree that it pins.
     let retained = view.retained_for(request.filter.ranges(), after.last_complete_revision(), view.state.changes_since);
     planted!(ChangesUnchecked if retained.is_err() => let retained = Ok(None));
+    planted!(WatchCompactedEarly => let retained = Err(ReadError::Compacted { oldest: newest }));
     let retained = match retained {
         Err(compacted) => return Ok(Err(compacted)),
         Ok(retained) => retained,

@@ -25,6 +25,7 @@ use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
 use mareedb_ipc::wire::stable::restore::Record;
 use mareedb_ipc::wire::{GroupId, RandomId, Revision};
+use mareedb_planted::planted;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -41,6 +42,7 @@ fn item_record(mut item: Item, state: &StateRecord, point: &BackupPoint) -> Reco
     if let Some(expiry) = &mut item.expiry {
         expiry.due_ms = expiry::remaining_ms(state, expiry.due_ms, point.clock_ms);
     }
+    planted!(BackupOmitsValues => item.value.clear());
     Record::Item(item)
 }
 

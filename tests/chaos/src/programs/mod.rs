@@ -11,15 +11,16 @@ mod native;
 mod observations;
 mod restore;
 mod totals;
+mod verdict;
 
-use crate::checks::{Finding, HEAL_TIMEOUT, violations};
+use crate::checks::{Finding, HEAL_TIMEOUT};
 use crate::cluster::TestCluster;
 use crate::round::Plan;
-use mareedb_history::check::{events, locks};
+use compactions::Causes;
 use observations::{Contents, Shared};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
@@ -45,7 +46,6 @@ pub struct Programs {
     /// The client for backups, or `None` if the round takes none.
     backup_client: Option<mareedb_client::Client>,
     restores: bool,
-    bft_snapshots: usize,
     tasks: Tasks,
     backup_dir: TempDir,
 }
@@ -80,7 +80,6 @@ impl Programs {
     /// Returns an error if a watch cannot be opened.
     pub async fn start(cluster: &TestCluster, label: &str, plan: &Plan) -> Result<Programs, String> {
         let (shared, mut tasks) = (Arc::new(Shared::new(label, cluster.has_etcd_clients())), Tasks::default());
-        let bft_snapshots = compactions::count_bft_snapshots(cluster);
         let endpoints: Vec<_> = (0..cluster.honest()).map(|at| cluster.node(at).grpc()).collect();
         let client = if cluster.has_etcd_clients() {
             let addrs: Vec<_> = (0..cluster.honest()).map(|at| cluster.node(at).etcd()).collect();
@@ -97,7 +96,7 @@ impl Programs {
             let (path, pause) = (backup_dir.path().join(DURING_FAULTS), plan.load / BACKUPS_PER_ROUND);
             tasks.working.spawn(backups::take_periodically(shared.clone(), client, path, pause));
         }
-        Ok(Programs { shared, client, backup_client, restores: plan.restores, bft_snapshots, tasks, backup_dir })
+        Ok(Programs { shared, client, backup_client, restores: plan.restores, tasks, backup_dir })
     }
 
     /// Stops all programs except the watches.
@@ -149,56 +148,23 @@ impl Programs {
         Box::pin(restore::check(cluster, &self.shared, &path)).await
     }
 
-    /// Checks the programs' observations on a healed cluster. `is_tampered` means that a replica was deliberately
-    /// corrupted, so it may have returned arbitrary data and ended watches (WATCH-6).
-    pub async fn check(mut self, cluster: &TestCluster, is_tampered: bool) -> Checked {
+    /// Checks the programs' observations on a healed cluster. `tampered_at` is the time at which a replica was first
+    /// corrupted, which may end watches (WATCH-6).
+    pub async fn check(mut self, cluster: &TestCluster, tampered_at: Option<Instant>) -> Checked {
         let settled = self.settle_and_check_backup().await;
         shut_down(&self.shared, &mut self.tasks.watching).await;
         let final_backups = u64::from(settled.is_ok() && self.backup_client.is_some());
         let restored = if self.restores && settled.is_ok() { Some(self.check_restore(cluster).await) } else { None };
-        let mut seen = std::mem::take(&mut *self.shared.seen());
-        seen.findings.extend(settled.err());
-        let restored_keys = restored.and_then(|result| result.map_err(|finding| seen.findings.push(finding)).ok());
-        // Validators of earlier releases may log their snapshots with other words.
-        let may_lack_history = cluster.is_bft
-            && (cluster.upgrading_from().is_some() || compactions::count_bft_snapshots(cluster) > self.bft_snapshots);
-        if !is_tampered && !may_lack_history {
-            seen.findings.extend(seen.compactions.iter().filter_map(|it| it.check(&seen.timed_writes)));
-        }
-        let watches = if is_tampered { Vec::new() } else { seen.take_watches() };
-        if !is_tampered {
-            seen.findings.extend(seen.cancellations.iter().map(|evidence| Finding::new("ETCD-3", evidence)));
-        }
-        seen.findings.extend(watches.iter().filter_map(etcd::check_dense));
-        let (mut backups, mut transfers) = (0, 0);
-        for watch in &watches {
-            match totals::check_watch(watch) {
-                Ok(count) => transfers += count,
-                Err(finding) => seen.findings.push(finding),
-            }
-        }
-        for backup in &seen.backups {
-            seen.findings.extend(totals::check_backup(backup).err().filter(|_| !is_tampered));
-            if let Some(result) = backups::check(&self.shared, backup, &watches) {
-                backups += 1;
-                seen.findings.extend(result.err());
-            }
-        }
-        let reports = vec![events::check(&watches, &seen.writes), locks::check(&seen.holds, &seen.expirations)];
-        seen.findings.extend(violations(&reports));
-        let checked = reports.iter().map(|it| (it.checker.into(), it.operations));
+        let mut checked = verdict::check(&self.shared, &Causes::collect(cluster, &self.shared, tampered_at));
+        checked.findings.extend(settled.err());
+        let restored_keys = restored.and_then(|result| result.map_err(|finding| checked.findings.push(finding)).ok());
         let own = [
-            ("backups", backups),
-            ("failed-backups", seen.backup_errors.len() as u64),
             ("final-backups", final_backups),
             ("restores", u64::from(restored_keys.is_some())),
             ("restored-keys", restored_keys.unwrap_or(0)),
-            ("compacted-watches", seen.compactions.len() as u64),
-            ("watched-transfers", transfers),
         ];
-        let counts = checked.chain(own.map(|(kind, count)| (kind.to_owned(), count))).collect();
-        let responses = seen.compactions.iter().map(|it| format!("{it:?}")).chain(seen.backup_errors).collect();
-        Checked { findings: seen.findings, counts, responses }
+        checked.counts.extend(own.map(|(kind, count)| (kind.to_owned(), count)));
+        checked
     }
 }
 

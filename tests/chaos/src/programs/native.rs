@@ -105,7 +105,7 @@ async fn open_watch(shared: &Shared, client: &Client, number: usize, limit: Opti
             }
             Err(error) => error,
         };
-        record_compaction(shared, number, opened_ns, 0, &error);
+        record_compaction(shared, client, number, opened_ns, 0, &error);
         if !(error.is_temporary() || is_compacted(&error)) || limit.is_some_and(|it| shared.started.elapsed() >= it) {
             return Err(error);
         }
@@ -117,20 +117,23 @@ fn is_compacted(error: &Error) -> bool {
     error.code() == Some(ErrorCode::RevisionCompacted)
 }
 
-/// Records a watch's error if it is `REVISION_COMPACTED`.
-fn record_compaction(shared: &Shared, watch: usize, opened_ns: u64, progress: u64, error: &Error) {
+/// Records a watch's error if it is `REVISION_COMPACTED`. Only that watch may use `client`.
+fn record_compaction(shared: &Shared, client: &Client, watch: usize, opened_ns: u64, progress: u64, error: &Error) {
     if is_compacted(error) {
         let (failed_ns, response) = (shared.now_ns(), error.to_string());
-        shared.seen().compactions.push(Compaction { watch, opened_ns, failed_ns, progress, response });
+        // A connection stays with a node that has returned a permanent error.
+        let connection = client.connection();
+        let node = connection.endpoints().take_while(|it| *it != connection.endpoint()).count();
+        shared.seen().compactions.push(Compaction { watch, node, opened_ns, failed_ns, progress, response });
     }
 }
 
 /// Replaces the watch whenever it ends with `REVISION_COMPACTED`. The checks decide whether that was justified.
 async fn keep_watching(shared: Arc<Shared>, client: Client, number: usize, opened: Opened) {
-    let mut error = follow(&shared, number, opened).await;
+    let mut error = follow(&shared, &client, number, opened).await;
     while is_compacted(&error) {
         error = match open_watch(&shared, &client, number, None).await {
-            Ok(opened) => follow(&shared, number, opened).await,
+            Ok(opened) => follow(&shared, &client, number, opened).await,
             Err(error) => error,
         };
     }
@@ -139,14 +142,14 @@ async fn keep_watching(shared: Arc<Shared>, client: Client, number: usize, opene
 }
 
 /// Records the watch's events, and returns the error that ends it.
-async fn follow(shared: &Shared, number: usize, (mut watch, opened_ns): Opened) -> Error {
+async fn follow(shared: &Shared, client: &Client, number: usize, (mut watch, opened_ns): Opened) -> Error {
     loop {
         let (revision, changes) = match watch.next().await {
             Ok(Event::Changes { revision, changes }) => (revision, changes),
             Ok(Event::Progress(revision)) => (revision, Vec::new()),
             Ok(Event::Interrupted(_)) => continue,
             Err(error) => {
-                record_compaction(shared, number, opened_ns, watch.revision(), &error);
+                record_compaction(shared, client, number, opened_ns, watch.revision(), &error);
                 return error;
             }
         };

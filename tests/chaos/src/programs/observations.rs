@@ -29,8 +29,8 @@ pub(super) struct Observations {
     pub watches: BTreeMap<usize, events::Watch>,
     /// The watches that have terminated. Their events are still checked.
     ended_watches: Vec<events::Watch>,
-    /// Descriptions of the etcd watches that a node has cancelled.
-    pub cancellations: Vec<String>,
+    /// The time and description of each cancellation of an etcd watch by a node.
+    pub cancellations: Vec<(u64, String)>,
     pub compactions: Vec<Compaction>,
     /// The start time and revision of each native put with a TTL.
     pub timed_writes: Vec<(u64, u64)>,

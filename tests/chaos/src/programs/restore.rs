@@ -3,7 +3,7 @@
 use super::backups::{self, find_difference};
 use super::observations::{Contents, Shared};
 use crate::checks::{Finding, HEAL_TIMEOUT};
-use crate::client::{Client, Reply, Request, Target};
+use crate::client::{Client, Failure, Reply, Request, Target};
 use crate::cluster::TestCluster;
 use mareedb_client::backup::Users;
 use mareedb_history::Consistency;
@@ -34,20 +34,45 @@ pub(super) async fn check(cluster: &TestCluster, shared: &Arc<Shared>, path: &Pa
     let backup = backups::read(shared, path).await.map_err(Finding::runner)?;
     let mut reader = Client::for_each_node(cluster.api(), vec![target]).swap_remove(0);
     let request = Request::Range { prefix: shared.prefixes[0].clone(), consistency: Consistency::Linearizable };
-    let served: Contents = match reader.send_home(&request, HEAL_TIMEOUT).await {
+    // The programs' keys are left out, because they expire.
+    let workload = backup.into_workload(shared);
+    compare(&workload, reader.send_home(&request, HEAL_TIMEOUT).await)?;
+    let bulk = cluster.bulk.lock().clone();
+    let keys = workload.len() as u64 + bulk.check_restored(target).await?;
+    drop(new);
+    // If removal fails, the next cluster deletes the files.
+    let _ = std::fs::remove_dir_all(&options.dir);
+    Ok(keys)
+}
+
+/// Compares the keys of a backup with the restored cluster's response to a request for all of them.
+fn compare(backup: &Contents, response: Result<Reply, Failure>) -> Result<(), Finding> {
+    let served: Contents = match response {
         Ok(Reply::Items(items)) => {
             items.into_iter().map(|item| (item.key.into_bytes(), (item.revision, item.value.into_bytes()))).collect()
         }
         other => return Err(Finding::new("RESTORE", format!("cannot list the restored keys: {other:?}"))),
     };
-    // The programs' keys are left out, because they expire.
-    if let Some(difference) = find_difference(&backup.into_workload(shared), &served) {
-        return Err(Finding::new("RESTORE", format!("the restored cluster does not match: {difference}")));
+    find_difference(backup, &served).map_or(Ok(()), |difference| {
+        Err(Finding::new("RESTORE", format!("the restored cluster does not match: {difference}")))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::Item;
+
+    #[test]
+    fn a_restored_cluster_must_serve_exactly_the_keys_of_the_backup() {
+        let backup = Contents::from([(b"a".into(), (5, b"x".into()))]);
+        let item =
+            |key: &str, revision, value: &str| Item { key: key.into(), value: value.into(), revision, version: 1 };
+        assert_eq!(compare(&backup, Ok(Reply::Items(vec![item("a", 5, "x")]))), Ok(()));
+        let wrong =
+            [vec![], vec![item("a", 6, "x")], vec![item("a", 5, "y")], vec![item("a", 5, "x"), item("b", 5, "x")]];
+        for response in wrong.into_iter().map(|items| Ok(Reply::Items(items))).chain([Err(Failure::Refused)]) {
+            assert_eq!(compare(&backup, response).unwrap_err().invariant, "RESTORE");
+        }
     }
-    let bulk = cluster.bulk.lock().clone();
-    let keys = served.len() as u64 + bulk.check_restored(target).await?;
-    drop(new);
-    // If removal fails, the next cluster deletes the files.
-    let _ = std::fs::remove_dir_all(&options.dir);
-    Ok(keys)
 }

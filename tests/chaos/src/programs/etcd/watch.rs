@@ -58,7 +58,8 @@ impl Watcher {
             }
             sleep(STEP_INTERVAL).await;
         };
-        self.client.shared.seen().cancellations.push(format!("a node cancelled a watch: {cancellation:?}"));
+        let (at_ns, evidence) = (self.client.shared.now_ns(), format!("a node cancelled a watch: {cancellation:?}"));
+        self.client.shared.seen().cancellations.push((at_ns, evidence));
         for number in self.numbers {
             self.client.shared.end_watch(number);
         }

@@ -1,7 +1,7 @@
 //! Startup code common to all daemons. Sets up signals, inherited resources, the panic hook and logging before the
 //! daemon's own code runs.
 //!
-//! **Invariants.** A panic on any thread aborts the process in every build profile, because a daemon must not continue
+//! **Invariants.** A panic on any thread ends the process in every build profile, because a daemon must not continue
 //! with a broken invariant. The panic message is recorded as the exit reason on the status page. From the first
 //! heartbeat on, the status page describes the *current* run.
 
@@ -12,6 +12,7 @@ use mareedb_config::Config;
 use mareedb_ipc::{Cell, DaemonError, ExitCode, Gauge, InheritError, Inheritance, NodeStatus, Role, StatusPageWriter};
 use mareedb_supervisor::log_level::SharedLevel;
 use mareedb_supervisor::sandbox;
+use nix::libc;
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
@@ -49,9 +50,9 @@ pub fn run() -> ExitCode {
     std::panic::set_hook(Box::new(panic_hook(status_page.clone(), output)));
     let config = match prepare(role, &inheritance) {
         Ok(config) => config,
-        Err(reason) => {
+        Err((code, reason)) => {
             status_page.set_exit_reason(&reason);
-            return print_error(ExitCode::Internal, &reason);
+            return print_error(code, &reason);
         }
     };
     let code = dispatch(role, inheritance, config);
@@ -64,16 +65,17 @@ pub fn run() -> ExitCode {
 }
 
 /// Sets the process name, completes the sandbox, initializes logging and returns the configuration.
-fn prepare(role: Role, inheritance: &Inheritance) -> Result<Config, String> {
-    set_process_name(role)?;
+fn prepare(role: Role, inheritance: &Inheritance) -> Result<Config, (ExitCode, String)> {
+    let internal = |reason: String| (ExitCode::Internal, reason);
+    set_process_name(role).map_err(internal)?;
     let config: Config = serde_json::from_str(inheritance.config_json())
-        .map_err(|error| format!("cannot parse the inherited configuration: {error}"))?;
+        .map_err(|error| internal(format!("cannot parse the inherited configuration: {error}")))?;
     if role == Role::Gateway {
         disable_core_dumps();
     }
     if config.server.sandbox {
         sandbox::filter_syscalls(role).map_err(|error| {
-            format!("cannot enter the sandbox: {error}. Set server.sandbox = false to run without it")
+            internal(format!("cannot enter the sandbox: {error}. Set server.sandbox = false to run without it"))
         })?;
     }
     init_logging(role, &config)?;
@@ -149,14 +151,23 @@ fn set_process_name(role: Role) -> Result<(), String> {
     prctl::set_name(&name).map_err(|errno| errno.to_string())
 }
 
-fn init_logging(role: Role, config: &Config) -> Result<(), String> {
+fn init_logging(role: Role, config: &Config) -> Result<(), (ExitCode, String)> {
     let shared = SharedLevel::from_env();
     let text = shared.as_ref().and_then(|shared| shared.get().ok()).unwrap_or_else(|| config.log.level.clone());
-    let level = logging::install(role.name(), &config.log, &text)?;
+    let level = logging::install(role.name(), &config.log, &text).map_err(|reason| (ExitCode::Internal, reason))?;
     if let Some(shared) = shared {
-        threads::spawn("log-level", move || follow_log_level(&shared, &level)).map_err(|error| error.to_string())?;
+        threads::spawn("log-level", move || follow_log_level(&shared, &level))
+            .map_err(|error| (ExitCode::Failed, cannot_start_thread(&error.to_string())))?;
     }
     Ok(())
+}
+
+/// Returns the exit reason for a thread that the kernel has refused to start.
+fn cannot_start_thread(error: &str) -> String {
+    format!(
+        "cannot start a thread: {error}. Raise the process limit (the unit's TasksMax, the container's pids limit, \
+         ulimit -u) or the memory limit (MemoryMax, ulimit -d), whichever was reached"
+    )
 }
 
 /// Applies the log level set by the supervisor on every SIGHUP. Runs for the lifetime of the process.
@@ -174,11 +185,23 @@ fn follow_log_level(shared: &SharedLevel, level: &Level) {
 
 /// Returns a panic hook that aborts the process without blocking. The standard hook could block on a full stderr, which
 /// would keep the process running with a broken invariant.
+///
+/// `std::thread::spawn`, which libraries such as glommio call, also panics if a limit of the system is reached. That is
+/// not a bug, so the process then names the limits and exits without a core dump.
 fn panic_hook(
     status_page: StatusPageWriter,
     output: Option<Output>,
 ) -> impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static {
     move |info| {
+        if let Some(error) = info.payload_as_str().and_then(|text| text.strip_prefix("failed to spawn thread: ")) {
+            let reason = cannot_start_thread(error);
+            status_page.set_exit_reason(&reason);
+            if let Some(mut output) = output.clone() {
+                let _ = output.write(format!("maree-db-server: {reason}\n").as_bytes());
+            }
+            // SAFETY: `_exit` can be called in any process state.
+            unsafe { libc::_exit(ExitCode::Failed.code().into()) }
+        }
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("unnamed");
         let reason = match (info.payload_as_str(), info.location()) {
@@ -240,6 +263,27 @@ mod tests {
         let reader = memory.status_page_reader(Role::Supervisor);
         assert_eq!(reader.get(Gauge::Ready), 0);
         assert_eq!(reader.read(Cell::ExitReason), Some("a test".to_owned()));
+    }
+
+    /// Re-runs itself in a child process in which no thread's stack fits into the address space.
+    #[test]
+    fn a_thread_that_cannot_start_is_not_reported_as_a_bug() {
+        if std::env::var_os(CHILD).is_some() {
+            let hook = panic_hook(memory().status_page(), Output::stderr().ok());
+            std::panic::set_hook(Box::new(hook));
+            std::thread::spawn(|| ()).join().unwrap();
+            return;
+        }
+        let output = Command::new(std::env::current_exe().unwrap())
+            .args(["--exact", "--nocapture", "--test-threads=1"])
+            .arg("daemon::tests::a_thread_that_cannot_start_is_not_reported_as_a_bug")
+            .env(CHILD, "1")
+            .env("RUST_MIN_STACK", (1_u64 << 60).to_string())
+            .output()
+            .unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(ExitCode::Failed.code().into()), "{stderr}");
+        assert!(stderr.contains("Raise the process limit"), "{stderr}");
     }
 
     /// Re-runs itself in a child process whose stderr is a full pipe that is never read.

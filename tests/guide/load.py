@@ -56,6 +56,9 @@ class Load:
                     break
             except (OSError, http.client.HTTPException) as error:
                 last = f"{host}: {error!r}"
+                if isinstance(error, TimeoutError):
+                    # The position of this line shows which step caused the delay.
+                    print(f"    ({host} did not respond to {method} {key} in time)", flush=True)
             if time.monotonic() - started > self.TIMEOUT_S:
                 self.failed.append(f"{method} {key}: {last}")
                 break

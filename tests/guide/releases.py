@@ -1,4 +1,5 @@
 """Installs an earlier release as its manual describes, and upgrades it under load with the commands of docs/install.md."""
+import json
 import os
 
 from load import Load
@@ -26,6 +27,7 @@ def from_first_release(walk, machines, next_server):
     load = Load([machine.host for machine in machines], None, {})
     upgrade(walk, machines, documented_commands(ROOT, "### Upgrade from 0.1.0", "\n#"))
     walk.type(machines[-1], "grep -c guide-before keys.jsonl", "1")
+    finalize(walk, machines)
     if walk.is_secure:
         enable_security(walk, machines, load)
     return load.finish()
@@ -33,7 +35,8 @@ def from_first_release(walk, machines, next_server):
 
 def from_package(version, walk, machines, next_server):
     section(f"Installing release {version}")
-    package, walk.package = walk.package, f"{RELEASES}/{version}/maree-db.deb"
+    package = walk.package
+    old_package = walk.package = f"{RELEASES}/{version}/maree-db.deb"
     walk.create_ca()
     for machine in machines:
         walk.install(machine, settings(machine, machines))
@@ -45,31 +48,65 @@ def from_package(version, walk, machines, next_server):
         for machine in machines:
             walk.log_in(machine)
     load = walk.load(machines)
-    upgrade(walk, machines, documented_commands(ROOT, "\n## Upgrade\n", "\n#"))
+    commands = documented_commands(ROOT, "\n## Upgrade\n", "\n#")
+    upgrade(walk, machines, commands)
+
+    section("Rolling a node back before the upgrade is finalized")
+    follower = machines[-1]
+    new_version = os.path.basename(package).split("_")[1]
+    old_name = os.path.basename(package).replace(new_version, version)
+    follower.copy(old_package, old_name)
+    # Confirm apt's question about the downgrade.
+    follower.run("cat >/etc/apt/apt.conf.d/downgrade", 'APT::Get::Assume-Yes "true";\nAPT::Get::allow-downgrades "true";\n')
+    follow(walk, follower, [command.replace(new_version, version) for command in commands])
+    walk.type_as_user(follower, "maree-db-cli get guide-before", "kept")
+    follow(walk, follower, commands)
+    finalize(walk, machines)
+
+    section("The earlier release refuses the finalized data, and leaves it intact")
+    walk.type(follower, f"apt install ./{old_name}")
+    walk.type(follower, "systemctl restart mareedb; systemctl show -P ExecMainStatus mareedb", "84")
+    walk.type(follower, f"apt install ./{os.path.basename(package)}")
+    walk.restart(follower)
+    walk.type_as_user(follower, "maree-db-cli get guide-before", "kept")
     if walk.is_secure:
         for machine in machines:
             walk.check_secure(machine)
     return load.finish()
 
 
+def follow(walk, machine, commands):
+    """Runs the manual's commands for node2 on a node, and checks that it then runs the packaged files."""
+    architecture = walk.package.split("_")[-1]
+    for command in commands:
+        walk.type(machine, command.replace("node2", machine.name).replace("amd64.deb", architecture))
+    walk.type(machine, "readlink /proc/$(systemctl show -P MainPID mareedb)/exe", "/usr/bin/maree-db-server")
+    walk.type(machine, "realpath -e /etc/systemd/system/multi-user.target.wants/mareedb.service", "/usr/lib/systemd/system/mareedb.service")
+
+
 def upgrade(walk, machines, commands):
-    """Runs the commands on each node, finalizes the upgrade, and checks the old data and a new feature."""
+    """Writes a key, and runs the commands on each node. The second node is the leader afterwards."""
     section("Upgrading to the package")
     first = machines[0]
     walk.type_as_user(first, "maree-db-cli put guide-before kept")
     for machine in reversed(machines):
         if machine is first:
             walk.type(machine, "maree-db-cli cluster transfer-leadership --to node2")
-        package = os.path.basename(walk.package)
-        machine.copy(walk.package, package)
+        machine.copy(walk.package, os.path.basename(walk.package))
         # Keep the configuration file, which is the default response to apt's question.
         machine.run("echo force-confold >/etc/dpkg/dpkg.cfg.d/keep")
-        architecture = package.split("_")[-1]
-        for command in commands:
-            walk.type(machine, command.replace("node2", machine.name).replace("amd64.deb", architecture))
-        walk.type(machine, "readlink /proc/$(systemctl show -P MainPID mareedb)/exe", "/usr/bin/maree-db-server")
-        walk.type(machine, "realpath -e /etc/systemd/system/multi-user.target.wants/mareedb.service", "/usr/lib/systemd/system/mareedb.service")
+        follow(walk, machine, commands)
+
+
+def finalize(walk, machines):
+    """Finalizes the upgrade, and checks the old data and a transaction across partitions, which no earlier release has."""
+    section("Finalizing the upgrade")
+    first = machines[0]
     walk.type(first, "maree-db-cli cluster finalize")
     walk.type(first, "maree-db-cli partition split guide-c")
+    puts = [{"put": {"key": key, "value": "new"}} for key in ("guide-after", "guide-later")]
+    first.run("cat >/tmp/txn.json", json.dumps({"success": puts}))
+    walk.type_as_user(first, "maree-db-cli txn /tmp/txn.json")
     for machine in machines:
         walk.type_as_user(machine, "maree-db-cli get guide-before", "kept")
+        walk.type_as_user(machine, "maree-db-cli get guide-later", "new")

@@ -20,6 +20,7 @@ use mareedb_ipc::wire::view::{GroupView, MemberView};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, NodeId, RandomId, decode, encode};
 use mareedb_ipc::world::uptime_us;
 use mareedb_ipc::{Channel, Role};
+use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::pin::Pin;
 use tokio::time::sleep;
@@ -28,6 +29,8 @@ use tokio::time::sleep;
 pub(crate) struct TestNode {
     pub(crate) router: Arc<Router>,
     pub(crate) services: Arc<Services>,
+    /// The time that [`TestNode::serve`] takes to close a revision.
+    pub(crate) close_delay: Duration,
     pump: Pump,
     consensus: Consensus,
     _node: NodeInProcess,
@@ -47,7 +50,8 @@ impl TestNode {
         let pump = gateway(&node);
         let (calls, peers) = (pump.calls.clone(), pump.peers.clone());
         let router = Router::new(calls, peers, Sessions::new(), config);
-        TestNode { services: Services::new(&router), router, pump, consensus: Consensus::new(&node), _node: node }
+        let (services, consensus) = (Services::new(&router), Consensus::new(&node));
+        TestNode { router, services, close_delay: Duration::ZERO, pump, consensus, _node: node }
     }
 
     /// Creates the node statistics collector without starting its polling.
@@ -116,6 +120,7 @@ impl TestNode {
         let mut storage = self._node.attach(Role::Storage);
         let mut replies = storage.sender(Role::Gateway, Channel::Read(0));
         let mut calls = storage.receiver(Role::Gateway, Channel::Read(0));
+        let mut closes = VecDeque::new();
         tokio::pin!(request);
         loop {
             if let std::task::Poll::Ready(response) = futures::poll!(request.as_mut()) {
@@ -123,7 +128,8 @@ impl TestNode {
             }
             self.pump.turn().unwrap();
             match self.consensus.receive() {
-                Some(ToConsensus::ReadIndex { call, .. } | ToConsensus::Close { call, .. }) => {
+                Some(ToConsensus::Close { call, .. }) => closes.push_back((call, Instant::now() + self.close_delay)),
+                Some(ToConsensus::ReadIndex { call, .. }) => {
                     self.consensus_sends(&FromConsensus::ReadIndex { call, result: Ok(1) });
                 }
                 Some(ToConsensus::Ticket { call, above, .. }) => {
@@ -143,6 +149,9 @@ impl TestNode {
                     self.respond_to_proposal(call, Ok(&outcome));
                 }
                 _ => {}
+            }
+            while let Some((call, _)) = closes.pop_front_if(|(_, due)| *due <= Instant::now()) {
+                self.consensus_sends(&FromConsensus::ReadIndex { call, result: Ok(1) });
             }
             while let Some((SentReadCall { call, .. }, end)) = calls.try_recv().unwrap() {
                 calls.release(end);

@@ -26,15 +26,19 @@ use mareedb_ipc::wire::stable::local_query::{
 };
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Waker;
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 /// The time for which one long-polling call waits for a change.
 pub(super) const WAIT: Duration = Duration::from_secs(1);
+/// The longest time that a read may take. One across partitions needs several round trips to each. On a busy cluster, a
+/// timeout of [`WAIT`] would discard every attempt, so each gets twice as long as the previous one took.
+const READ_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 /// The delay after a failed call.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Watches are reported as stale if the node has not been confirmed up to date for this long.
@@ -163,12 +167,27 @@ async fn run(feeds: Arc<Feeds>, feed: Arc<Feed>, parts: usize, age: Duration) {
 async fn read_loop(feeds: &Feeds, feed: &Feed, parts: usize, age: Duration) {
     // The last known staleness of the replicas, and the time at which it was measured.
     let mut known = (age, Instant::now());
-    let mut share = feeds.buffers.share();
+    let (mut share, mut read_timeout) = (feeds.buffers.share(), WAIT);
     loop {
-        let is_split = parts == 1 && feeds.space.partitions_of(&feeds.router, feed.filter.ranges()).len() > 1;
-        let is_stale = known.0 + known.1.elapsed() > STALE_AFTER;
-        let Some(after) = prepare_read(feeds, feed, is_split, is_stale) else { return };
-        let error = match read_index(feeds, feed, after).await {
+        let prepare = move || {
+            let is_split = parts == 1 && feeds.space.partitions_of(&feeds.router, feed.filter.ranges()).len() > 1;
+            prepare_read(feeds, feed, is_split, known.0 + known.1.elapsed() > STALE_AFTER)
+        };
+        let Some(after) = prepare() else { return };
+        let started = Instant::now();
+        let result = {
+            let mut read = pin!(read_index(feeds, feed, after, read_timeout));
+            loop {
+                match timeout(WAIT, read.as_mut()).await {
+                    Ok(result) => break result,
+                    // A slow read must not delay the report that the watches are stale.
+                    Err(_) if prepare().is_some() => {}
+                    Err(_) => return,
+                }
+            }
+        };
+        read_timeout = (2 * started.elapsed()).clamp(WAIT, READ_TIMEOUT_MAX);
+        let error = match result {
             Ok((page, age)) => {
                 known = age.map_or(known, |age| (age, Instant::now()));
                 publish(feeds, feed, &mut share, page).await;
@@ -240,7 +259,12 @@ async fn newest_revision(feeds: &Feeds, feed: &Feed) -> Option<Revision> {
 
 /// Waits for the next changes and reads them up to the end of a revision, without their items. Only the last page of
 /// a large revision is returned, because it may have millions of changes.
-async fn read_index(feeds: &Feeds, feed: &Feed, after: Revision) -> Result<PageWithAge, LocalQueryError> {
+async fn read_index(
+    feeds: &Feeds,
+    feed: &Feed,
+    after: Revision,
+    limit: Duration,
+) -> Result<PageWithAge, LocalQueryError> {
     let mut after = Position::after(after);
     loop {
         let query = ChangesQuery {
@@ -250,7 +274,7 @@ async fn read_index(feeds: &Feeds, feed: &Feed, after: Revision) -> Result<PageW
             detail: Detail::Index,
             target_bytes: INDEX_BYTES,
         };
-        let (page, age) = feeds.try_changes(&query, true, Instant::now() + WAIT).await?;
+        let (page, age) = feeds.try_changes(&query, true, Instant::now() + limit).await?;
         if page.upto.key.is_none() {
             return Ok((page, age));
         }
@@ -298,7 +322,7 @@ async fn read_items(feeds: &Feeds, wanted: &[Change], previous: bool, capacity: 
         return (Vec::new(), Revision(0));
     };
     // Feeds that wait for a failed node must not hold up the others, whose watches then read on their own.
-    let Ok(_turn) = tokio::time::timeout(WAIT / 10, feeds.item_reads.acquire()).await else {
+    let Ok(_turn) = timeout(WAIT / 10, feeds.item_reads.acquire()).await else {
         return (Vec::new(), Revision(0));
     };
     let keys = wanted.iter().map(|change| (change.key.clone(), next_key(&change.key)));

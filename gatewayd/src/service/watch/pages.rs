@@ -1,7 +1,7 @@
 //! Reads pages of changes. Changes from several partitions are merged up to the lowest revision that all of them
 //! have reached. A partition that holds back a change closes that change's revision.
 
-use super::feed::Feeds;
+use super::feed::{Feeds, WAIT};
 use super::space::KeySpace;
 use crate::router::{Closed, PartitionRef, local_query_error};
 use futures::StreamExt;
@@ -129,7 +129,8 @@ impl Feeds {
         }
     }
 
-    /// Makes one attempt to read a page. If `waits` is set and there is no change yet, waits for one until `until`.
+    /// Makes one attempt to read a page by `until`. If `waits` is set and there is no change yet, waits for one for
+    /// [`WAIT`].
     pub(super) async fn try_changes(
         &self,
         query: &ChangesQuery,
@@ -138,6 +139,7 @@ impl Feeds {
     ) -> Result<PageWithAge, LocalQueryError> {
         let parts = self.space.partitions_of(&self.router, query.filter.ranges());
         if let [part] = &parts[..] {
+            let until = if waits { Instant::now() + WAIT } else { until };
             let page = self.page_of(part, query, query.after.clone(), waits, until).await?;
             if waits && page.changes.is_empty() {
                 self.idle.add(&self.router, &parts);
@@ -149,7 +151,7 @@ impl Feeds {
             parts.iter().map(|part| self.page_of(part, query, query.after.clone(), false, until)).collect();
         let mut pages = super::gather::gather(first, PAGE_BYTES).await?;
         if waits && target_revision(&pages, query.until, false).is_none() {
-            let parts = &parts;
+            let (parts, until) = (&parts, Instant::now() + WAIT);
             let wait =
                 |at: usize, after| async move { (at, self.page_of(&parts[at], query, after, true, until).await) };
             let mut waiting: FuturesUnordered<_> =
@@ -170,7 +172,7 @@ impl Feeds {
         // WATCH-7: progress must reach every revision that a read may have returned.
         if let Some(wanted) = target_revision(&pages, query.until, waits) {
             // Extend the deadline, because the wait may have used it up.
-            let until = until.max(Instant::now() + super::feed::WAIT);
+            let until = until.max(Instant::now() + WAIT);
             let mut moved = Vec::new();
             for (part, page) in parts.iter().zip(&mut pages).filter(|(_, page)| {
                 (page.newest..wanted).contains(&page.upto.last_complete_revision()) && page.upto.key.is_none()

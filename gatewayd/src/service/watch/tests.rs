@@ -3,6 +3,7 @@
 
 use super::UNBOUNDED;
 use super::encodings::SharedChange;
+use super::feed::WAIT;
 use super::watchers::{Next, Publication, WatchSpec, Watchers};
 use crate::auth::Caller;
 use crate::daemons::tests::later;
@@ -15,12 +16,13 @@ use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::gateway::FromConsensus;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{
-    Change, ChangeKind, ChangeTypeFilter, Filter, LocalQueryResponse, Position,
+    Change, ChangeKind, ChangeTypeFilter, ChangesPage, Filter, LocalQueryKind, LocalQueryResponse, Position,
 };
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::Waker;
+use std::time::Duration;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -194,6 +196,37 @@ async fn a_watch_resumes_on_a_node_that_has_missed_the_first_split() {
         _ => Ok(LocalQueryResponse::Status(status_at(9))),
     });
     assert_eq!(Box::pin(started).await.unwrap().0, Revision(9));
+}
+
+#[tokio::test]
+async fn a_watch_across_partitions_advances_although_each_close_is_slow() {
+    let mut node = TestNode::new(Config::default());
+    node.consensus_sends(&FromConsensus::View(Box::new(split_view())));
+    node.close_delay = WAIT * 11 / 10;
+    let spec = Arc::new(WatchSpec { filter: Authorized::internal(Filter::all()), values: false, previous: false });
+    let (from, feeds) = (Revision(5), node.services.watches.feeds.clone());
+    let (_feed, shard, _) = feeds.add(spec, from, Waker::noop().clone(), (from, Duration::ZERO)).unwrap();
+    let advanced = tokio::time::timeout(20 * WAIT, async {
+        while shard.update(|watchers| watchers.published()) < Revision(9) {
+            tokio::task::yield_now().await;
+        }
+    });
+    // The first partition has a change at revision 9, which the idle second one has to close.
+    let advanced = node.serve_queries(advanced, |_, query| {
+        let LocalQueryKind::Changes(wanted) = &query.kind else { panic!("{query:?}") };
+        let newest = if query.group.0 == 1 { Revision(9) } else { from };
+        let kind = ChangeKind { is_deletion: true, is_expiry: false };
+        let change = Change { revision: newest, key: "a".into(), kind, by: String::new(), item: None, previous: None };
+        Ok(LocalQueryResponse::Changes(ChangesPage {
+            changes: Vec::from_iter((wanted.after.revision < newest).then_some(change)),
+            upto: Position::after(newest.max(wanted.after.revision)),
+            previous_omitted: false,
+            applied_index: 1,
+            newest,
+            rebuild: None,
+        }))
+    });
+    Box::pin(advanced).await.expect("the feed has given up on every close");
 }
 
 #[tokio::test]

@@ -34,6 +34,10 @@ pub struct PartitionReports {
     /// there are none. Added in release 0.4.
     #[serde(skip)]
     pub unrecorded: Vec<UnrecordedSplit>,
+    /// The learners of these partitions that have not caught up, each with the bytes that it has received. The message
+    /// ends before this field if there are none. Added in release 0.4.
+    #[serde(skip)]
+    pub copies: Vec<(ReplicaId, u64)>,
 }
 
 /// A split that a partition has begun, and whose child has no record.
@@ -163,11 +167,12 @@ impl PartitionReport {
 impl PartitionReports {
     /// Encodes the reports for a frame.
     pub fn encode(&self) -> Bytes {
-        match (&self.etcd, &self.survivors[..], &self.unrecorded[..]) {
-            (None, [], []) => encode(self),
-            (etcd, [], []) => encode(&(self, etcd)),
-            (etcd, survivors, []) => encode(&(self, etcd, survivors)),
-            (etcd, survivors, unrecorded) => encode(&(self, etcd, survivors, unrecorded)),
+        match (&self.etcd, &self.survivors[..], &self.unrecorded[..], &self.copies[..]) {
+            (None, [], [], []) => encode(self),
+            (etcd, [], [], []) => encode(&(self, etcd)),
+            (etcd, survivors, [], []) => encode(&(self, etcd, survivors)),
+            (etcd, survivors, unrecorded, []) => encode(&(self, etcd, survivors, unrecorded)),
+            (etcd, survivors, unrecorded, copies) => encode(&(self, etcd, survivors, unrecorded, copies)),
         }
         .into()
     }
@@ -180,7 +185,8 @@ impl PartitionReports {
         let (reports, rest): (PartitionReports, _) = decode_first(bytes)?;
         let (etcd, rest) = if rest.is_empty() { (None, rest) } else { decode_first(rest)? };
         let (survivors, rest) = if rest.is_empty() { (Vec::new(), rest) } else { decode_first(rest)? };
-        let unrecorded = if rest.is_empty() { Vec::new() } else { decode_first(rest)?.0 };
-        Ok(PartitionReports { etcd, survivors, unrecorded, ..reports })
+        let (unrecorded, rest) = if rest.is_empty() { (Vec::new(), rest) } else { decode_first(rest)? };
+        let copies = if rest.is_empty() { Vec::new() } else { decode_first(rest)?.0 };
+        Ok(PartitionReports { etcd, survivors, unrecorded, copies, ..reports })
     }
 }

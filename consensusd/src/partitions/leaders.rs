@@ -4,7 +4,7 @@ use super::Reports;
 use crate::messages::partition_report::{EtcdSettings, PartitionReport, PartitionReports, Survivor, UnrecordedSplit};
 use crate::rpc::peers::OFFLINE_MS;
 use mareedb_ipc::wire::partition::PartitionSettings;
-use mareedb_ipc::wire::{GroupId, NodeId};
+use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
 use std::collections::BTreeMap;
 
 /// The latest report of each node, including this one. Times are milliseconds on one monotonic clock.
@@ -99,6 +99,16 @@ impl Leaders {
     pub fn unrecorded(&self, now: u64) -> impl Iterator<Item = (NodeId, &UnrecordedSplit)> {
         let online = self.nodes.iter().filter(move |(node, _)| self.has_reported_within(**node, now, OFFLINE_MS));
         online.flat_map(|(node, (message, _))| message.unrecorded.iter().map(|split| (*node, split)))
+    }
+
+    /// Returns how many bytes of a partition a replica has, according to the partition's current leader.
+    pub fn copied_bytes(&self, group: GroupId, replica: ReplicaId, now: u64) -> Option<u64> {
+        let (leader, report) = self.current(group, now, OFFLINE_MS)?;
+        if report.is_caught_up(replica) {
+            return Some(report.bytes);
+        }
+        let copies = &self.nodes.get(&leader)?.0.copies;
+        copies.iter().find(|(id, _)| *id == replica).map(|(_, bytes)| *bytes)
     }
 
     /// A node's largest lag in the partitions in which it votes, in milliseconds.

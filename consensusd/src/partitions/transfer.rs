@@ -3,6 +3,12 @@
 use crate::members::{PartitionRecord, Role};
 use mareedb_ipc::wire::{NodeId, ReplicaId};
 
+/// Returns the node to which leadership should move now. LIVE-15: a new leader would start a snapshot transfer again,
+/// so only an operator's choice interrupts one.
+pub fn preferred(record: &PartitionRecord, has_advanced_transfer: bool) -> Option<NodeId> {
+    record.leader.filter(|_| record.is_leader_pinned || !has_advanced_transfer)
+}
+
 /// Returns the nodes that should take over from `leader`, best first. The result is empty if it should keep leading.
 ///
 /// During a joint change, `voters` are the new voters. Only they can complete the change (MEM-4), whatever the record
@@ -36,6 +42,15 @@ mod tests {
         let role = |node| (NodeId(node), if desired.contains(&node) { Role::Voter } else { Role::Leaving });
         let record = PartitionRecord::new(FIRST_DATA_GROUP, Bytes::new(), (1..=6).map(role));
         targets(&record, &voters.map(id), id(1), Some(NodeId(preferred))).into_iter().map(|node| node.0).collect()
+    }
+
+    #[test]
+    fn live_15_balancing_waits_for_a_snapshot_transfer_but_an_operator_does_not() {
+        let mut record = PartitionRecord::new(FIRST_DATA_GROUP, Bytes::new(), [(NodeId(2), Role::Voter)].into_iter());
+        record.leader = Some(NodeId(2));
+        assert_eq!((preferred(&record, false), preferred(&record, true)), (record.leader, None));
+        record.is_leader_pinned = true;
+        assert_eq!(preferred(&record, true), record.leader);
     }
 
     #[test]

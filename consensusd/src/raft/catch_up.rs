@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 /// How long the log retains the entries that a snapshot's receiver is missing. The period starts on delivery and
 /// restarts whenever a check finds that the receiver's match index has advanced.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The progress from which a transfer takes precedence over a leadership change that can wait.
+const ADVANCED_BYTES: u64 = 16 << 20;
 
 /// The members that are catching up. Clones share the same state.
 #[derive(Clone, Default)]
@@ -76,19 +78,22 @@ impl CatchingUp {
         members.common_entry(rt::now(), purged, matched)
     }
 
-    /// Returns how many bytes of its latest snapshot a member has accepted, or 0 if it has not needed one recently.
-    pub fn sent_bytes(&self, replica: ReplicaId) -> u64 {
+    /// Returns how many bytes of a snapshot a member has accepted, or `None` if none is being sent to it.
+    pub(super) fn sent_bytes(&self, replica: ReplicaId) -> Option<u64> {
         let members = self.0.members.lock();
         let mut receivers = members.receivers.values();
-        let receiver = receivers.find(|receiver| receiver.replica == replica);
-        receiver.map_or(0, |receiver| receiver.bytes)
+        receivers.find(|it| it.replica == replica && it.until.is_none()).map(|it| it.bytes)
     }
 
-    /// Returns whether a snapshot is being sent to a member.
-    pub(super) fn is_receiving_snapshot(&self, replica: ReplicaId) -> bool {
+    /// Estimates how much of the group's `size` bytes a new member has, given its match index.
+    pub fn copied_bytes(&self, replica: ReplicaId, matched: Option<u64>, size: u64) -> u64 {
+        self.sent_bytes(replica).or(matched.map(|_| size)).unwrap_or(0).min(size)
+    }
+
+    /// LIVE-15: returns whether a new leader would have to repeat a substantial part of a snapshot transfer.
+    pub fn has_advanced_transfer(&self) -> bool {
         let members = self.0.members.lock();
-        let mut receivers = members.receivers.values();
-        receivers.any(|receiver| receiver.replica == replica && receiver.until.is_none())
+        members.receivers.values().any(|it| it.until.is_none() && it.bytes >= ADVANCED_BYTES)
     }
 
     /// Records that a member has accepted a snapshot chunk.
@@ -167,10 +172,10 @@ mod tests {
             "the entries after the snapshot are already purged"
         );
         // A retry starts with a newer snapshot.
-        assert!(catching_up.is_receiving_snapshot(ReplicaId(2)));
+        assert_eq!(catching_up.sent_bytes(ReplicaId(2)), Some(0));
         drop(sending);
         assert_eq!(catching_up.common_entry(None, NO_MATCH), None);
-        assert!(!catching_up.is_receiving_snapshot(ReplicaId(2)));
+        assert_eq!(catching_up.sent_bytes(ReplicaId(2)), None);
         let first = catching_up.start_snapshot(ReplicaId(2), 20);
         let second = catching_up.start_snapshot(ReplicaId(2), 30);
         drop(first);
@@ -203,6 +208,24 @@ mod tests {
         assert_eq!(common_entry(20, 15), Some(15));
         assert_eq!(common_entry(40, 15), Some(15), "the receiver has made progress since the delivery");
         assert_eq!(common_entry(50, 15), None, "the receiver has made no further progress");
+    }
+
+    #[test]
+    fn a_snapshot_transfer_shows_its_progress_until_it_ends() {
+        let (catching_up, member, size) = (CatchingUp::default(), ReplicaId(2), 3 * ADVANCED_BYTES);
+        let progress = |matched| (catching_up.copied_bytes(member, matched, size), catching_up.has_advanced_transfer());
+        let aborted = catching_up.start_snapshot(member, 10);
+        catching_up.chunk_accepted(member, 5);
+        assert_eq!(progress(None), (5, false));
+        catching_up.chunk_accepted(member, ADVANCED_BYTES);
+        assert_eq!(progress(None), (ADVANCED_BYTES + 5, true));
+        drop(aborted);
+        assert_eq!(progress(None), (0, false));
+        let sending = catching_up.start_snapshot(member, 20);
+        catching_up.chunk_accepted(member, 2 * size);
+        assert_eq!(progress(None), (size, true), "a snapshot also contains the history");
+        sending.delivered();
+        assert_eq!(progress(Some(20)), (size, false));
     }
 
     #[test]

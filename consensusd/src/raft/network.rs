@@ -23,6 +23,7 @@ use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::stable::log::SnapshotChunk;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{GroupId, RandomId, ReplicaId};
+use mareedb_planted::planted;
 use openraft::OptionalSend;
 use openraft::alias::{SnapshotOf, VoteOf};
 use openraft::base::{BoxFuture, BoxStream};
@@ -131,6 +132,13 @@ pub(super) fn invalid(error: io::Error) -> RPCError<C> {
 
 pub(super) fn unexpected<T>(response: &Response) -> Result<T, RPCError<C>> {
     Err(RPCError::Network(NetworkError::from_string(format!("unexpected response {response:?}"))))
+}
+
+/// Returns whether the failure to send a chunk ends its transfer.
+fn ends_transfer(error: &RpcError, is_first: bool) -> bool {
+    planted!(RestartEndsSnapshot if matches!(error, RpcError::Rejected(_)) => return true);
+    // Failing at the first chunk loses no progress, and the log must not be retained for a dead member (ADR 21).
+    !error.is_transient() || (is_first && matches!(error, RpcError::Disconnected(_) | RpcError::Rejected(_)))
 }
 
 /// An open snapshot, for which storaged pins a version. It is closed on drop, even if the transfer is cancelled.
@@ -297,8 +305,8 @@ impl Connection {
         }
     }
 
-    /// Sends a chunk, retrying after a timeout or a lost connection so that the whole transfer need not restart. The
-    /// receiver ignores duplicates.
+    /// LIVE-15: sends a chunk, retrying after a timeout, a lost connection or a restart of the receiver's consensusd, so
+    /// that the whole transfer need not restart. The receiver ignores duplicates.
     ///
     /// `elapsed` holds the duration of the previous chunk and is updated with the duration of this one.
     async fn send_chunk(&self, request: Request, elapsed: &mut Duration) -> Result<Response, StreamingError<C>> {
@@ -317,13 +325,7 @@ impl Connection {
                 calls.push(call());
                 match rt::timeout(wait, calls.next()).await {
                     Ok(Some(Ok(response))) => return Ok(response),
-                    Ok(Some(Err(error @ (RpcError::Rejected(_) | RpcError::TooLarge(_))))) => {
-                        return Err(error);
-                    }
-                    // Failing now loses no progress, and the log must not be retained for a dead member (ADR 21).
-                    Ok(Some(Err(error @ RpcError::Disconnected(_)))) if is_first => {
-                        return Err(error);
-                    }
+                    Ok(Some(Err(error))) if ends_transfer(&error, is_first) => return Err(error),
                     Ok(_) => rt::sleep(CHUNK_RETRY_DELAY).await,
                     Err(_) => wait *= 2,
                 }
@@ -380,8 +382,11 @@ impl Connection {
                     return Ok(SnapshotResponse::new(vote));
                 }
                 (Response::Accepted, Some(next)) => {
+                    if number == 0 {
+                        tracing::info!(group = %self.route.group, node = self.location.name, "sending a snapshot");
+                    }
                     self.catching_up.chunk_accepted(self.route.to, bytes as u64);
-                    let is_receiving_snapshot = |replica| self.catching_up.is_receiving_snapshot(replica);
+                    let is_receiving_snapshot = |replica| self.catching_up.sent_bytes(replica).is_some();
                     let limit = elapsed * WRITE_PRIORITY_FACTOR;
                     self.contact.wait_for_writes(is_receiving_snapshot, limit).await;
                     chunk = next;
@@ -493,14 +498,25 @@ impl RaftNetworkV2<C> for Connection {
             let _permit = if self.route.group.is_meta() { None } else { permits.acquire().await.ok() };
             self.send_snapshot(vote).await
         };
-        tokio::select! { biased; sent = send => {
-                if sent.is_ok() {
-                    sending.delivered();
-                }
-                sent
-            }
+        let started = rt::now();
+        let result = tokio::select! {
+            biased;
+            sent = send => sent,
             closed = cancel => Err(StreamingError::Closed(closed)),
+        };
+        // The attempts to reach a dead member are not logged.
+        if let Some(bytes) = self.catching_up.sent_bytes(self.route.to).filter(|bytes| *bytes > 0) {
+            let (group, node) = (self.route.group, self.location.name.as_str());
+            let took_ms = u64::try_from(rt::now().saturating_duration_since(started).as_millis()).unwrap_or(u64::MAX);
+            match &result {
+                Ok(_) => tracing::info!(%group, node, bytes, took_ms, "sent a snapshot"),
+                Err(error) => tracing::warn!(%group, node, bytes, took_ms, %error, "a snapshot transfer was aborted"),
+            }
         }
+        if result.is_ok() {
+            sending.delivered();
+        }
+        result
     }
 
     async fn transfer_leader(

@@ -44,6 +44,12 @@ const BULK_CONNECT_GRACE: Duration = Duration::from_secs(1);
 const REPEAT_DELAY: Duration = Duration::from_millis(50);
 const REMOTE_REPEAT_DELAY: Duration = Duration::from_millis(400);
 
+/// The reasons with which a node rejects requests until it has started its replicas and loaded the members. Their text
+/// must not change, because other nodes compare it.
+pub const GROUP_NOT_READY: &str = "the group is not ready";
+/// See [`GROUP_NOT_READY`].
+pub const SENDER_UNKNOWN: &str = "the sender is not a member, or is not reachable at the member's address";
+
 /// The reason a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RpcError {
@@ -65,6 +71,17 @@ pub enum RpcError {
     /// The peer is connected, but its consensusd is not sending frames.
     #[error("consensusd at {0} is not responding")]
     Silent(String),
+}
+
+impl RpcError {
+    /// Returns whether the request may succeed once the peer has reconnected or finished starting.
+    pub fn is_transient(&self) -> bool {
+        match self {
+            RpcError::Rejected(reason) => [GROUP_NOT_READY, SENDER_UNKNOWN].contains(&reason.as_str()),
+            RpcError::TooLarge(_) => false,
+            RpcError::Disconnected(_) | RpcError::Broken(_) | RpcError::Full | RpcError::Silent(_) => true,
+        }
+    }
 }
 
 /// The peer RPC client, which tracks all pending calls of this process.

@@ -10,7 +10,8 @@ use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::hello::NodeIdentity;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::mpsc;
 use std::time::Instant;
 
 /// Forms a cluster that retains little log and kills a follower. Also returns the leader and that follower.
@@ -120,6 +121,58 @@ fn follower_catches_up_from_a_snapshot_during_writes() {
     assert!((1..=2).contains(&installed), "{installed} snapshots");
     cluster.network().heal();
     assert_eq!(cluster.settle(&[0, 1, 2]).len(), 100);
+    assert_eq!(cluster.violations(), Vec::<String>::new());
+}
+
+/// A restarted consensusd rejects chunks until it has started its replicas. storaged still has the earlier chunks.
+#[test]
+fn live_15_a_snapshot_transfer_survives_a_restart_of_the_receiving_consensusd() {
+    let (mut cluster, leader, follower) = cluster_with_offline_follower();
+    let follower_index = last_index(&cluster, follower);
+    let value = "v".repeat(100 << 10);
+    for round in 0..40 {
+        cluster.write(&[leader], &format!("key {}", round % 7), &value);
+    }
+    await_purge(&cluster, leader, follower_index);
+    // Reports the transfer and call of each chunk after the first.
+    let (report_chunk, chunks) = mpsc::channel();
+    let observe_chunks = |cluster: &Cluster, is_delayed: bool| {
+        let report_chunk = report_chunk.clone();
+        cluster.network().delay(leader, move |_, frame| match frame {
+            Frame::Request { call, request: Request::Snapshot { install, number: 1.., .. }, .. } => {
+                report_chunk.send((*install, *call)).is_ok() && is_delayed
+            }
+            _ => false,
+        });
+    };
+    observe_chunks(&cluster, true);
+    cluster.start_storage(follower);
+    cluster.start_consensus(follower);
+    let (first, _) = chunks.recv_timeout(TIMEOUT).expect("the transfer should start");
+
+    cluster.kill_consensus(follower);
+    cluster.pause_storage(follower, true);
+    let (report_rejection, rejections) = mpsc::channel();
+    cluster.network().delay(follower, move |_, frame| {
+        if let Frame::Response { call, response: Response::Rejected(_), .. } = frame {
+            let _ = report_rejection.send(*call);
+        }
+        false
+    });
+    cluster.start_consensus(follower);
+    observe_chunks(&cluster, false);
+    // The leader may give up one call before its rejection arrives, because it learns of the restart.
+    let (mut sent, mut rejected, started) = (Vec::new(), 0, Instant::now());
+    while rejected < 2 {
+        let call = rejections.recv_timeout(TIMEOUT).expect("the starting node should reject requests");
+        sent.extend(chunks.try_iter());
+        rejected += usize::from(sent.iter().any(|(_, chunk)| *chunk == call));
+        assert!(started.elapsed() < TIMEOUT / 2, "the transfer started again, or no chunk was resent");
+    }
+    cluster.pause_storage(follower, false);
+    assert_eq!(cluster.settle(&[0, 1, 2]).len(), 7);
+    let transfers: BTreeSet<_> = sent.into_iter().chain(chunks.try_iter()).map(|(install, _)| install).collect();
+    assert_eq!(transfers, BTreeSet::from([first]), "the transfer started again");
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 

@@ -330,6 +330,7 @@ faults! {
     ReplacementUnauthorized,
     RepliesUnbounded,
     ReplyOutlivesRun,
+    RestartEndsSnapshot,
     RestartMovesLeaders,
     ResultsUncounted,
     RestoreOmitsKeys,

@@ -8,6 +8,7 @@ use crate::host::mode::Mode;
 use crate::host::node::Node;
 use crate::messages::node_report::NodeReport;
 use crate::rpc::frame::{Frame, Request, Response, Route};
+use crate::rpc::{GROUP_NOT_READY, SENDER_UNKNOWN};
 use mareedb_ipc::RingError;
 use mareedb_ipc::wire::peer::{DownReason, PeerChannel, PeerIn};
 use mareedb_ipc::wire::stable::hello::PeerHello;
@@ -189,8 +190,8 @@ impl Host {
                 return;
             }
             _ if is_foreign => "the frame and its sender belong to different clusters",
-            (Some(_), _) => "the sender is not a member, or is not reachable at the member's address",
-            (None, _) => "the group is not ready",
+            (Some(_), _) => SENDER_UNKNOWN,
+            (None, _) => GROUP_NOT_READY,
         };
         let addr = member.unwrap_or(&from.identity.addr);
         let rejection = Frame::Response { route: route.reversed(), call, response: Response::Rejected(reason.into()) };

@@ -161,6 +161,7 @@ fn reports_and_requests_about_partitions() {
         etcd: None,
         survivors: Vec::new(),
         unrecorded: Vec::new(),
+        copies: Vec::new(),
     };
     let bytes = hex("05 0103 06 010208 01  02 03 0209 01 010107 01070101 ac02 01040102 00 01 01016d 09 01  0105");
     assert_eq!(reports.encode(), bytes);
@@ -185,6 +186,9 @@ fn reports_and_requests_about_partitions() {
     let unrecorded =
         vec![UnrecordedSplit { parent: GroupId(2), child: GroupId(4), at: letter("m"), is_cloneable: true }];
     let (reports, bytes) = (PartitionReports { unrecorded, ..reports }, [bytes, hex("01 02 04 016d 01")].concat());
+    assert_eq!(reports.encode(), bytes);
+    let copies = vec![(ReplicaId(3), 9)];
+    let (reports, bytes) = (PartitionReports { copies, ..reports }, [bytes, hex("01 03 09")].concat());
     assert_eq!(reports.encode(), bytes);
     let later = [&bytes[..], b"more"].concat();
     assert_eq!(PartitionReports::decode(&later).unwrap(), reports);

@@ -322,6 +322,48 @@ pub(super) fn partitions_copied(leaders: &Leaders, metadata: &Metadata, node: No
             report.map_or(0, |it| it.bytes),
             report.zip(record.on(node)).is_some_and(|(report, own)| report.is_caught_up(own.id)),
         );
-        (done + bytes * u64::from(has), total + bytes, has_all && has)
+        let copied = record.on(node).and_then(|own| leaders.copied_bytes(*group, own.id, now));
+        (done + copied.unwrap_or(0), total + bytes, has_all && has)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::members::Role;
+    use crate::members::testing::metadata_of;
+    use crate::messages::partition_report::{PartitionReport, PartitionReports, ReportedReplica};
+    use mareedb_ipc::wire::{ETCD_GROUP, LogPosition};
+
+    #[test]
+    fn a_joining_node_is_credited_with_the_part_of_a_group_that_it_has_received() {
+        let (mut metadata, node) = (metadata_of(2), NodeId(2));
+        let mut record = PartitionRecord::new(ETCD_GROUP, bytes::Bytes::new(), [(node, Role::Voter)].into_iter());
+        let id = record.replicas[0].id;
+        (record.is_pending, metadata.placement.spread) = (false, None);
+        metadata.partitions.insert(ETCD_GROUP, record);
+        let progress = |is_caught_up, copies| {
+            let report = PartitionReport {
+                group: ETCD_GROUP,
+                term: 1,
+                since: LogPosition { term: 1, index: 0 },
+                is_committed: true,
+                voters: Vec::new(),
+                replicas: vec![ReportedReplica { id, node, is_caught_up }],
+                bytes: 1_000,
+                last_split: None,
+                is_splitting: false,
+                is_sweeping: false,
+                middle: None,
+                committed: 0,
+                is_asleep: false,
+            };
+            let mut leaders = Leaders::default();
+            leaders.update(NodeId(1), PartitionReports { partitions: vec![report], copies, ..Default::default() }, 0);
+            partitions_copied(&leaders, &metadata, node, 0)
+        };
+        assert_eq!(progress(false, Vec::new()), (0, 1_000, false));
+        assert_eq!(progress(false, vec![(id, 300)]), (300, 1_000, false));
+        assert_eq!(progress(true, Vec::new()), (1_000, 1_000, true));
+    }
 }

@@ -20,7 +20,7 @@ use mareedb_ipc::wire::stable::members::{
     AuditRecord, Job, JobKind, MembersAction, MembersError, MembersErrorKind, MembersRequest,
 };
 use mareedb_ipc::wire::stable::partition::PartitionAction;
-use mareedb_ipc::wire::{ETCD_GROUP, META_GROUP, NodeId};
+use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, NodeId};
 
 /// Builds the error for a new cluster that has not yet reached the format level of its release.
 fn level_pending_error(metadata: &Metadata, observed: &Observations) -> MembersError {
@@ -201,10 +201,7 @@ impl RequestHandler<'_> {
     }
 
     fn jobs(&self, metadata: &Metadata, observed: &Observations) -> Vec<Job> {
-        let progress = |id: NodeId| match partitions_copied(self.leaders, metadata, id, self.io.now()) {
-            (done, total, _) if self.groups.have_records() => (done, total),
-            _ => (self.sent_bytes(id), self.io.storage_status_page.get(Gauge::DataBytes)),
-        };
+        let progress = |id: NodeId| self.progress(metadata, id);
         let to_move = |id: NodeId| match metadata.replicas_on(id) {
             1 => "1 partition to be reassigned".to_owned(),
             count => format!("{count} partitions to be reassigned"),
@@ -272,14 +269,20 @@ impl RequestHandler<'_> {
         report.is_some_and(|report| !report.replicas.iter().any(|it| it.node == node && report.is_voter(it.id)))
     }
 
-    /// Returns the number of snapshot bytes sent to a node.
-    fn sent_bytes(&self, node: NodeId) -> u64 {
-        let data =
-            self.groups.common().filter(|it| it.raft().is_leader()).filter(|replica| replica.group() != META_GROUP);
-        let sent = data.map(|replica| {
-            let id = InitialCluster::replica(replica.group(), node);
-            replica.catching_up().sent_bytes(id)
+    /// Returns the bytes that a joining node has received, and the bytes that it needs.
+    fn progress(&self, metadata: &Metadata, node: NodeId) -> (u64, u64) {
+        let (done, total, _) = partitions_copied(self.leaders, metadata, node, self.io.now());
+        if self.groups.have_records() {
+            return (done, total);
+        }
+        // Only the etcd group has a record. The remaining data belongs to the first partition.
+        let size = self.io.storage_status_page.get(Gauge::DataBytes).saturating_sub(total);
+        let first = self.groups.get(FIRST_DATA_GROUP).filter(|replica| replica.raft().is_leader());
+        let copied = first.map_or(0, |replica| {
+            let id = InitialCluster::replica(FIRST_DATA_GROUP, node);
+            let matched = replica.status().matched.get(&id).copied().flatten();
+            replica.catching_up().copied_bytes(id, matched, size)
         });
-        sent.sum()
+        (done + copied, total + size)
     }
 }

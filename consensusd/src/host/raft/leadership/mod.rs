@@ -114,7 +114,8 @@ impl LeadershipHandler<'_> {
 
     /// Moves the groups without a partition record to a single leader, because only such a node can change the
     /// membership. Acts once no leader has changed for [`FOLLOW_AFTER`] election timeouts. The data group moves to the
-    /// meta group's leader. If that node cannot take it over, the meta group moves to the data group's leader.
+    /// meta group's leader. If that node cannot take it over, or if that would abort a snapshot transfer, the meta
+    /// group moves to the data group's leader.
     pub(super) fn follow_meta(&mut self, now: u64) {
         let LeaderPolicy { io, cluster, groups, .. } = self.policy;
         let leaders: Vec<(GroupId, Option<NodeId>, u64)> = groups
@@ -148,7 +149,7 @@ impl LeadershipHandler<'_> {
         self.leadership.unchanged_since = now;
         for replica in groups.common() {
             let status = replica.status();
-            if replica.group() == META_GROUP || !status.is_leader() {
+            if replica.group() == META_GROUP || !status.is_leader() || self.policy.keeps_leading_for_snapshot(replica) {
                 continue;
             }
             let matched = |id| *status.matched.get(&id)?;

@@ -155,6 +155,11 @@ impl<'a> LeaderPolicy<'a> {
         self.io.is_draining() || self.is_being_removed()
     }
 
+    /// LIVE-15: whether this node postpones the optional transfers of a group's leadership until it has sent a snapshot.
+    pub(crate) fn keeps_leading_for_snapshot(&self, replica: &Replica) -> bool {
+        replica.catching_up().has_advanced_transfer() && !self.avoids_leadership()
+    }
+
     /// Whether this node is being removed and should leave leadership to the other voters.
     pub(super) fn is_being_removed(&self) -> bool {
         let is_needed = |replica: &Replica| {

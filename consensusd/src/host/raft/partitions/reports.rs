@@ -55,6 +55,13 @@ fn responding_learners(status: &Status) -> impl Iterator<Item = (ReplicaId, Node
     members.filter(move |(id, _)| !voters.contains(id) && has_responded(id))
 }
 
+/// Returns the learners that have not caught up, each with the bytes that it has received.
+fn copies_of(replica: &Replica, status: &Status, report: &PartitionReport) -> Vec<(ReplicaId, u64)> {
+    let learners = report.replicas.iter().filter(|it| !it.is_caught_up && !report.is_voter(it.id));
+    let matched = |id: ReplicaId| status.matched.get(&id).copied().flatten();
+    learners.map(|it| (it.id, replica.catching_up().copied_bytes(it.id, matched(it.id), report.bytes))).collect()
+}
+
 /// Returns the partition settings in this node's configuration.
 pub(crate) fn own_partition_settings(io: &Io) -> PartitionSettings {
     let cluster = &io.config.cluster;
@@ -137,6 +144,7 @@ impl ReportHandler<'_> {
         let Partitions { heartbeats, leaders, .. } = self.partitions;
         let behind = heartbeats.partitions_behind(self.io, self.cluster, self.groups, leaders, now);
         let (mut lags, mut partitions, mut changes) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let mut copies = Vec::new();
         for replica in self.groups.partitions().filter(|replica| replica.raft().is_leader()) {
             let status = replica.status();
             for (id, node) in responding_learners(&status) {
@@ -152,6 +160,7 @@ impl ReportHandler<'_> {
             if is_changing {
                 changes.push((replica.group(), report.as_ref().map(|report| report.since)));
             }
+            copies.extend(report.iter().flat_map(|report| copies_of(replica, &status, report)));
             partitions.extend(report);
         }
         let recovered = self.cluster.metadata().filter(|_| was_meta_recovered(self.groups));
@@ -164,6 +173,7 @@ impl ReportHandler<'_> {
             lags: lags.into_iter().collect(),
             partitions,
             behind,
+            copies,
             etcd: own_etcd_settings(self.io),
             survivors: survivors(self.cluster, self.groups, self.partitions, self.tamperlock, now),
         };

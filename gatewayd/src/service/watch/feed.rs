@@ -6,7 +6,7 @@ use super::catch_up::CatchUpQueue;
 use super::encodings::{Encodings, SharedChange};
 use super::idle::IdlePartitions;
 use super::limits::Usage;
-use super::pages::PageWithAge;
+use super::pages::{PageWithAge, retry_delay};
 use super::shards::{Shard, Shards};
 use super::sources::Sources;
 use super::space::KeySpace;
@@ -216,7 +216,7 @@ async fn read_loop(feeds: &Feeds, feed: &Feed, parts: usize, age: Duration) {
             }
             _ => {}
         }
-        sleep(RETRY_DELAY).await;
+        sleep(retry_delay(feeds.space.partitions_of(&feeds.router, feed.filter.ranges()).len())).await;
     }
 }
 

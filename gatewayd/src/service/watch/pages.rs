@@ -1,7 +1,7 @@
 //! Reads pages of changes. Changes from several partitions are merged up to the lowest revision that all of them
 //! have reached. A partition that holds back a change closes that change's revision.
 
-use super::feed::{Feeds, WAIT};
+use super::feed::{Feeds, RETRY_DELAY, WAIT};
 use super::space::KeySpace;
 use crate::router::{Closed, PartitionRef, local_query_error};
 use futures::StreamExt;
@@ -28,6 +28,12 @@ pub(super) type PageWithAge = (ChangesPage, Option<Duration>);
 
 fn not_yet() -> LocalQueryError {
     ReadError::NotApplied.into()
+}
+
+/// Returns the delay after a failed read of this many partitions. One without a leader fails at once, but the others
+/// still have to serve their parts. With a fixed delay, a watch would flood the nodes during each election.
+pub(super) fn retry_delay(partitions: usize) -> Duration {
+    RETRY_DELAY.saturating_mul(u32::try_from(partitions).unwrap_or(u32::MAX)).clamp(RETRY_DELAY, WAIT)
 }
 
 /// Appends the following page to `page`.
@@ -118,7 +124,7 @@ impl Feeds {
                     | ReadError::NoReplica(_)
                     | ReadError::Storage(_)
                     | ReadError::WrongEpoch { .. },
-                )) if Instant::now() < deadline => self.router.wait_to_retry(super::feed::RETRY_DELAY, deadline).await,
+                )) if Instant::now() < deadline => self.router.wait_to_retry(retry_delay(parts.len()), deadline).await,
                 Err(error) => {
                     if error == not_yet() && parts.len() > 1 {
                         self.space.check_leaders(&self.router, query.filter.ranges())?;

@@ -12,17 +12,21 @@ use crate::router::tests::{TestNode, split_view, status_at};
 use bytes::Bytes;
 use mareedb_api::{ErrorCode, v1};
 use mareedb_config::Config;
-use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::gateway::FromConsensus;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{
-    Change, ChangeKind, ChangeTypeFilter, ChangesPage, Filter, LocalQueryKind, LocalQueryResponse, Position,
+    Change, ChangeKind, ChangeTypeFilter, ChangesPage, ChangesQuery, Detail, Filter, LocalQueryKind,
+    LocalQueryResponse, Position,
 };
+use mareedb_ipc::wire::stable::log::KeyRange;
+use mareedb_ipc::wire::view::GroupView;
+use mareedb_ipc::wire::{GroupId, Revision};
 use proptest::prelude::*;
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::Waker;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -227,6 +231,47 @@ async fn a_watch_across_partitions_advances_although_each_close_is_slow() {
         }))
     });
     Box::pin(advanced).await.expect("the feed has given up on every close");
+}
+
+#[tokio::test]
+async fn the_retries_of_a_read_are_spaced_by_its_number_of_partitions() {
+    for is_feed in [true, false] {
+        let (mut node, mut view) = (TestNode::new(Config::default()), split_view());
+        let second = view.groups.remove(2);
+        let bound = |id: u8| if id > 20 { Bytes::new() } else { Bytes::from(vec![b'm', id]) };
+        view.groups[1].range.end = bound(2);
+        let range = |id| KeyRange { start: bound(id), end: bound(id + 1), epoch: 1 };
+        let others = (2..=20_u8).map(|id| GroupView { id: GroupId(id.into()), range: range(id), ..second.clone() });
+        view.groups.truncate(2);
+        view.groups.extend(others);
+        node.consensus_sends(&FromConsensus::View(Box::new(view)));
+
+        let (feeds, attempts, started) = (node.services.watches.feeds.clone(), Cell::new(0), Instant::now());
+        let read = async {
+            let (from, filter) = (Revision(5), Filter::all());
+            if is_feed {
+                let spec = Arc::new(WatchSpec { filter: Authorized::internal(filter), values: false, previous: false });
+                let _watch = feeds.add(spec, from, Waker::noop().clone(), (from, Duration::ZERO)).unwrap();
+                std::future::pending::<()>().await;
+            } else {
+                let after = Position::after(from);
+                let query = ChangesQuery { after, until: UNBOUNDED, filter, detail: Detail::Index, target_bytes: 0 };
+                drop(feeds.changes(query, later()).await);
+            }
+        };
+        let third_attempt = async {
+            while attempts.get() < 3 {
+                tokio::task::yield_now().await;
+            }
+        };
+        let both = futures::future::select(Box::pin(read), Box::pin(third_attempt));
+        let failing = node.serve_queries(both, |_, query| {
+            attempts.set(attempts.get() + usize::from(query.group == GroupId(1)));
+            Err(ReadError::NotApplied.into())
+        });
+        drop(Box::pin(failing).await);
+        assert!(started.elapsed() >= Duration::from_millis(400), "{is_feed}: {:?}", started.elapsed());
+    }
 }
 
 #[tokio::test]

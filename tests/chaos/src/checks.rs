@@ -59,6 +59,8 @@ pub async fn await_recovery(cluster: &TestCluster, label: &str) -> Result<Durati
     let finding = |reason: String| Finding::new("LIVE-4", reason);
     cluster.await_healthy(HEAL_TIMEOUT).await.map_err(finding)?;
     cluster.await_partitions_settled().await?;
+    // A filled cluster may have used more than that time to copy replicas.
+    let writable_by = HEAL_TIMEOUT + if cluster.is_filled() { started.elapsed() } else { Duration::ZERO };
     for at in 0..cluster.honest() {
         let mut client = cluster.node(at).client();
         let key = format!("{label}%2Falive{at}");
@@ -68,7 +70,7 @@ pub async fn await_recovery(cluster: &TestCluster, label: &str) -> Result<Durati
                 Ok(response) => String::from_utf8_lossy(&response.body).into_owned(),
                 Err(error) => error.to_string(),
             };
-            if started.elapsed() > HEAL_TIMEOUT {
+            if started.elapsed() > writable_by {
                 let reason = format!("node{} does not accept writes after the cluster was healed: {last}", at + 1);
                 return Err(finding(reason));
             }

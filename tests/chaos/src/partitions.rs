@@ -3,7 +3,7 @@
 use crate::checks::{Finding, HEAL_TIMEOUT};
 use crate::cluster::TestCluster;
 use mareedb_api::v1::PartitionStatus;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Number of replicas per partition.
 pub(crate) const REPLICAS: usize = 3;
@@ -34,7 +34,7 @@ impl TestCluster {
 
     /// Waits until no partition is being split or moved, and each has all its replicas on current members (LIVE-4).
     pub(crate) async fn await_partitions_settled(&self) -> Result<(), Finding> {
-        let (deadline, names) = (self.deadline_after_faults(HEAL_TIMEOUT), self.names());
+        let (mut deadline, names) = (self.copy_deadline(self.deadline_after_faults(HEAL_TIMEOUT)), self.names());
         let is_placed = |it: &PartitionStatus| is_settled(it) && it.voters.iter().all(|voter| names.contains(voter));
         if !self.has_partitions {
             return Ok(());
@@ -45,7 +45,7 @@ impl TestCluster {
             if busy == Some(None) {
                 return Ok(());
             }
-            if Instant::now() > deadline {
+            if deadline.has_passed(self) {
                 let last = busy.map_or_else(|| self.last_response(0), |busy| format!("{busy:?}"));
                 return Err(Finding::new("LIVE-4", format!("timed out waiting for a partition to settle: {last}")));
             }

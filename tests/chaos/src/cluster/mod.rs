@@ -1,6 +1,7 @@
 //! The cluster under test. Starts real nodes and holds the state that faults share.
 
 mod background;
+mod copy_deadline;
 pub mod files;
 mod responses;
 mod setup;
@@ -104,6 +105,7 @@ pub struct TestCluster {
     responses: parking_lot::Mutex<Responses>,
     /// The name and log file of the spare node.
     spare_log: Option<(String, PathBuf)>,
+    spare_data: Option<PathBuf>,
     setup: Setup,
     is_upgraded: AtomicBool,
     slots: Vec<NodeSlot>,
@@ -212,6 +214,7 @@ impl TestCluster {
             is_bft: setup.is_bft,
             has_partitions: setup.has_partitions,
             uses_etcd: setup.uses_etcd,
+            spare_data: spare.as_ref().map(|spare| spare.node.data.clone()),
             spare_log: spare.as_ref().map(|spare| (spare.node.name.clone(), spare.node.log.clone())),
             operator: tokio::sync::Mutex::new(spare),
             has_diverged: AtomicBool::new(false),
@@ -425,7 +428,7 @@ impl TestCluster {
     /// # Errors
     /// Returns the last status of the unhealthy nodes if `limit` elapses.
     pub async fn await_healthy(&self, limit: Duration) -> Result<(), String> {
-        let deadline = Instant::now() + limit;
+        let mut deadline = self.copy_deadline(Instant::now() + limit);
         loop {
             let mut unhealthy = Vec::new();
             for at in 0..self.count() {
@@ -442,7 +445,7 @@ impl TestCluster {
             if unhealthy.is_empty() {
                 return Ok(());
             }
-            if Instant::now() > deadline {
+            if deadline.has_passed(self) {
                 return Err(format!("not healthy within {limit:?}: {}", unhealthy.join("; ")));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;

@@ -38,7 +38,8 @@ async fn change(
     path: &str,
     is_done: impl Fn(&str, &Value) -> bool,
 ) -> Result<(), Finding> {
-    let mut deadline = MoveDeadline::new(cluster.deadline_after_faults(CHANGE_TIMEOUT));
+    let earliest = cluster.deadline_after_faults(CHANGE_TIMEOUT);
+    let (mut deadline, mut copies) = (MoveDeadline::new(earliest), cluster.copy_deadline(earliest));
     let mut last = String::new();
     for at in (0..cluster.count()).cycle() {
         let mut client = cluster.node(at).client();
@@ -54,7 +55,7 @@ async fn change(
             }
             deadline.observe(status, Instant::now());
         }
-        if deadline.has_passed(Instant::now()) {
+        if copies.has_passed(cluster) && deadline.has_passed(Instant::now()) {
             last = format!("{last}; {status:?}");
             break;
         }

@@ -41,8 +41,8 @@ fn was_changing(before: &[PartitionStatus], after: &[PartitionStatus]) -> bool {
 /// Splits a partition of a healthy cluster before a round. The split may take longer than [`REQUEST_TIMEOUT`] only for
 /// as long as the partitions are seen to change.
 pub(crate) async fn split_at(cluster: &TestCluster, boundary: &str) -> Result<(), String> {
-    let started = Instant::now();
-    let mut settled_at = started;
+    let mut settled_at = Instant::now();
+    let mut deadline = cluster.copy_deadline(settled_at + HEAL_TIMEOUT);
     loop {
         let before = cluster.partitions(0).await.unwrap_or_default();
         if request_change(cluster, 0, &split(boundary)).await {
@@ -52,7 +52,7 @@ pub(crate) async fn split_at(cluster: &TestCluster, boundary: &str) -> Result<()
         if was_changing(&before, &after) {
             settled_at = Instant::now();
         }
-        if settled_at.elapsed() >= REQUEST_TIMEOUT || started.elapsed() > HEAL_TIMEOUT {
+        if settled_at.elapsed() >= REQUEST_TIMEOUT || deadline.has_passed(cluster) {
             return Err(format!("cannot split a healthy cluster: {response}; the partitions are {after:?}"));
         }
         tokio::time::sleep(RETRY_DELAY).await;

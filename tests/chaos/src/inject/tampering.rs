@@ -188,13 +188,15 @@ impl ActiveFault<'_> {
     async fn await_healed(&self, tampering: &Tampering, before: &Value) -> Option<u64> {
         let (cluster, name) = (self.cluster, self.cluster.node(self.node).name.clone());
         let mut victims = Self::node_bit(self.node);
-        let (deadline, mut next_request) = (cluster.deadline_after_faults(REPAIR_TIMEOUT), Instant::now());
+        // It may take a seal or a scrub of all data to detect the tampering.
+        let mut deadline = cluster.copy_deadline(cluster.deadline_after_faults(REPAIR_TIMEOUT) + cluster.seal_time());
+        let mut next_request = Instant::now();
         loop {
             let is_file_gone = match tampering {
                 Tampering::Edited(file) => !block_in_place(|| file.exists()),
                 Tampering::Leaf | Tampering::Pair => true,
             };
-            let is_last = Instant::now() > deadline;
+            let is_last = deadline.has_passed(cluster);
             let states = diverged_states(cluster).await;
             let diverged = (0..cluster.count()).filter(|at| states[*at] == Some(true));
             victims |= diverged.map(Self::node_bit).sum::<u64>();

@@ -186,14 +186,14 @@ fn follow_log_level(shared: &SharedLevel, level: &Level) {
 /// Returns a panic hook that aborts the process without blocking. The standard hook could block on a full stderr, which
 /// would keep the process running with a broken invariant.
 ///
-/// `std::thread::spawn`, which libraries such as glommio call, also panics if a limit of the system is reached. That is
-/// not a bug, so the process then names the limits and exits without a core dump.
+/// `std::thread::spawn`, which libraries such as glommio call, and tokio's `spawn_blocking` also panic if a limit of
+/// the system is reached. That is not a bug, so the process then names the limits and exits without a core dump.
 fn panic_hook(
     status_page: StatusPageWriter,
     output: Option<Output>,
 ) -> impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static {
     move |info| {
-        if let Some(error) = info.payload_as_str().and_then(|text| text.strip_prefix("failed to spawn thread: ")) {
+        if let Some(error) = info.payload_as_str().and_then(spawn_error) {
             let reason = cannot_start_thread(error);
             status_page.set_exit_reason(&reason);
             if let Some(mut output) = output.clone() {
@@ -221,6 +221,11 @@ fn panic_hook(
         }
         std::process::abort();
     }
+}
+
+/// Returns the system's error if a panic message says that std or tokio could not start a thread.
+fn spawn_error(message: &str) -> Option<&str> {
+    message.strip_prefix("failed to spawn thread: ").or_else(|| message.strip_prefix("OS can't spawn worker thread: "))
 }
 
 /// Records on the status page that the process is about to abort.
@@ -268,22 +273,29 @@ mod tests {
     /// Re-runs itself in a child process in which no thread's stack fits into the address space.
     #[test]
     fn a_thread_that_cannot_start_is_not_reported_as_a_bug() {
-        if std::env::var_os(CHILD).is_some() {
+        if let Some(library) = std::env::var_os(CHILD) {
             let hook = panic_hook(memory().status_page(), Output::stderr().ok());
             std::panic::set_hook(Box::new(hook));
-            std::thread::spawn(|| ()).join().unwrap();
+            if library == "tokio" {
+                let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+                runtime.block_on(runtime.spawn_blocking(|| ())).unwrap();
+            } else {
+                std::thread::spawn(|| ()).join().unwrap();
+            }
             return;
         }
-        let output = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "--nocapture", "--test-threads=1"])
-            .arg("daemon::tests::a_thread_that_cannot_start_is_not_reported_as_a_bug")
-            .env(CHILD, "1")
-            .env("RUST_MIN_STACK", (1_u64 << 60).to_string())
-            .output()
-            .unwrap();
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(ExitCode::Failed.code().into()), "{stderr}");
-        assert!(stderr.contains("Raise the process limit"), "{stderr}");
+        for library in ["std", "tokio"] {
+            let output = Command::new(std::env::current_exe().unwrap())
+                .args(["--exact", "--nocapture", "--test-threads=1"])
+                .arg("daemon::tests::a_thread_that_cannot_start_is_not_reported_as_a_bug")
+                .env(CHILD, library)
+                .env("RUST_MIN_STACK", (1_u64 << 60).to_string())
+                .output()
+                .unwrap();
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            assert_eq!(output.status.code(), Some(ExitCode::Failed.code().into()), "{library}: {stderr}");
+            assert!(stderr.contains("Raise the process limit"), "{library}: {stderr}");
+        }
     }
 
     /// Re-runs itself in a child process whose stderr is a full pipe that is never read.

@@ -199,7 +199,8 @@ pub struct Storage {
     /// afterwards until it makes no progress for 30 s, and while it acknowledges entries more slowly than they are
     /// written. This extra retention stops when the log reaches 32 times this setting or the size of the data,
     /// whichever is larger; when it reaches 2,000,000 entries (each uses about 150 bytes of memory in storaged); or
-    /// when it exceeds both this setting and the remaining free disk space.
+    /// when it exceeds both this setting and the remaining free disk space. In BFT mode, it also stops when the entries
+    /// use an eighth of the node's memory limit.
     pub log_retain_bytes: u64,
     /// Size of the cache of recent log entries per shard. consensusd caches up to half this amount for each
     /// partition.

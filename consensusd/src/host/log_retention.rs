@@ -10,6 +10,8 @@ use mareedb_ipc::{Cell, Gauge};
 const RETAIN_FOR_MEMBERS: u64 = 32;
 /// Maximum number of entries that a log retains for lagging members.
 const ENTRIES_FOR_MEMBERS_MAX: u64 = 2_000_000;
+/// The memory that storaged's index uses for each entry.
+const INDEX_BYTES_PER_ENTRY: u64 = 150;
 /// Number of segments that a shard's log may keep however few entries it has.
 const IDLE_SEGMENTS: u64 = 3;
 
@@ -40,11 +42,21 @@ fn catch_up_size_max(retain: u64, data: u64, files: u64, free: u64) -> u64 {
     limit.min(files.saturating_add(free) / 2).max(retain)
 }
 
+/// Returns the maximum number of entries to retain for lagging members. `memory_bytes` is 0 if the node has no limit.
+///
+/// BFT-14: a Byzantine node can fill every log by claiming to lag, so the index gets at most an eighth of the memory.
+fn catch_up_entries_max(is_bft: bool, memory_bytes: u64) -> u64 {
+    if is_bft && memory_bytes > 0 {
+        return ENTRIES_FOR_MEMBERS_MAX.min(memory_bytes / 8 / INDEX_BYTES_PER_ENTRY);
+    }
+    ENTRIES_FOR_MEMBERS_MAX
+}
+
 /// Whether a log is too large to retain entries for lagging members. `files` is the size of its files, or 0 if unknown.
 /// It is preferred to `size`, the sum of the entry sizes, which may be a large overestimate after a restart.
-fn is_full(files: u64, size: u64, entries: u64, max: u64) -> bool {
+fn is_full(files: u64, size: u64, entries: u64, bytes_max: u64, entries_max: u64) -> bool {
     let bytes = if files > 0 { files } else { size };
-    bytes > max || entries > ENTRIES_FOR_MEMBERS_MAX
+    bytes > bytes_max || entries > entries_max
 }
 
 /// Returns the size of each shard's log files, or nothing if storaged has not reported them yet.
@@ -69,7 +81,8 @@ pub(super) fn is_log_too_large(io: &Io, size: u64, entries: u64) -> bool {
     let files = files_for_entries(&log_sizes(io), io.config.storage.segment_bytes);
     let data = io.storage_status_page.get(Gauge::DataBytes);
     let free = io.storage_status_page.get(Gauge::FreeBytes);
-    is_full(files, size, entries, catch_up_size_max(retain, data, files, free))
+    let entries_max = catch_up_entries_max(io.config.cluster.bft_mode, io.config.limits.memory_bytes);
+    is_full(files, size, entries, catch_up_size_max(retain, data, files, free), entries_max)
 }
 
 /// Purges a log that has too many entries or exceeds its share of `storage.log_retain_bytes`, which is divided among
@@ -175,6 +188,18 @@ mod tests {
         }
     }
 
+    /// BFT-14
+    #[test]
+    fn the_log_that_a_byzantine_node_can_fill_fits_into_memory() {
+        let entries_max = catch_up_entries_max(true, 512 << 20);
+        assert!(!is_full(1, 0, 447_392, 100, entries_max));
+        assert!(is_full(1, 0, 447_393, 100, entries_max), "BFT-14: the index exceeds 64 MiB");
+        assert!(catch_up_entries_max(true, 64 << 20) > ENTRIES_MAX, "the usual log must not count as full");
+        for (is_bft, memory_bytes) in [(true, 0), (true, 4 << 30), (false, 512 << 20)] {
+            assert_eq!(catch_up_entries_max(is_bft, memory_bytes), ENTRIES_FOR_MEMBERS_MAX, "{is_bft} {memory_bytes}");
+        }
+    }
+
     /// LIVE-4: a node with many shards would otherwise never retain entries for a lagging member.
     #[test]
     fn the_segments_of_idle_logs_do_not_count_as_retained_entries() {
@@ -195,7 +220,7 @@ mod tests {
             (0, 101, 1, true),
             (100, 100, has_too_many_entries, true),
         ] {
-            let actual = is_full(files, size, entries, 100);
+            let actual = is_full(files, size, entries, 100, ENTRIES_FOR_MEMBERS_MAX);
             assert_eq!(actual, expected, "{files} {size} {entries}");
         }
     }

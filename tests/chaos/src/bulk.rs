@@ -6,9 +6,11 @@
 use crate::checks::{Finding, HEAL_TIMEOUT};
 use crate::client::{Api, Client, Failure, Item, Reply, Request, Step, Target};
 use crate::cluster::{TestCluster, describe};
+use crate::programs::INSTALLED;
 use futures::future::try_join_all;
 use mareedb_api::ErrorCode;
 use mareedb_history::{Consistency, Random};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The number and size of a batch's values. A node stores the small ones in its tables, and the others in value files.
@@ -31,6 +33,8 @@ pub(crate) struct Bulk {
     batches: u64,
     /// The number and revision of each batch of the history.
     versions: Vec<(u64, u64)>,
+    /// In BFT mode, each node's log file and its length before the history was written.
+    logs: Vec<(PathBuf, usize)>,
 }
 
 fn data_prefix(batch: u64) -> String {
@@ -82,7 +86,7 @@ async fn write(
 /// Writes the data to the key space that the clients of the first round use.
 pub(crate) async fn fill_data(cluster: &TestCluster, megabytes: u32) -> Result<(), String> {
     let batches = u64::from(megabytes) * BATCHES_PER_MB;
-    let bulk = Bulk { is_etcd: cluster.has_etcd_clients(), batches, versions: Vec::new() };
+    let bulk = Bulk { is_etcd: cluster.has_etcd_clients(), batches, ..Bulk::default() };
     write(cluster, bulk.api(), data_prefix, batches).await?;
     *cluster.bulk.lock() = bulk;
     Ok(())
@@ -96,18 +100,24 @@ pub(crate) async fn fill_history(cluster: &TestCluster, megabytes: u32) -> Resul
         return Err(format!("PUT {RETENTION}: {}", describe(&result)));
     }
     let count = (u64::from(megabytes) * BATCHES_PER_MB).div_ceil(HISTORY_SHARE);
+    let with_length = |(_, log): (String, PathBuf)| {
+        let length = std::fs::read(&log).unwrap_or_default().len();
+        (log, length)
+    };
+    let logs = cluster.logs().into_iter().filter(|_| cluster.is_bft).map(with_length).collect();
     let versions = write(cluster, Api::Grpc, history_prefix, count).await?;
-    cluster.bulk.lock().versions = versions;
+    let mut bulk = cluster.bulk.lock();
+    (bulk.versions, bulk.logs) = (versions, logs);
     Ok(())
 }
 
 /// Checks a sample of the data and of the history on every node. The seed selects it. Returns the number of keys read.
 pub(crate) async fn check_sample(cluster: &TestCluster, seed: u64) -> Result<u64, Finding> {
     let bulk = &cluster.bulk.lock().clone();
-    let nodes = cluster.targets().into_iter().zip(0..).map(|(target, at): (Target, u64)| async move {
+    let nodes = cluster.targets().into_iter().enumerate().map(|(at, target)| async move {
         let is_chosen = |batch: u64, count: u64| {
             let step = SAMPLE_STEP.min(count);
-            batch % step == (seed % step + at * 5) % step
+            batch % step == (seed % step + at as u64 * 5) % step
         };
         let name = format!("node{}", at + 1);
         let mut reader = Reader::new(bulk.api(), target, &name);
@@ -115,8 +125,7 @@ pub(crate) async fn check_sample(cluster: &TestCluster, seed: u64) -> Result<u64
         for batch in (0..bulk.batches).filter(|batch| is_chosen(*batch, bulk.batches)) {
             keys += reader.check(data_prefix(batch), batch, Consistency::Stale).await?;
         }
-        // In BFT mode, a node has no history from before a snapshot that it has installed.
-        let mut reader = Reader { may_lack_history: cluster.is_bft, ..Reader::new(Api::Grpc, target, &name) };
+        let mut reader = Reader { bft_log: bulk.logs.get(at), ..Reader::new(Api::Grpc, target, &name) };
         for &(batch, revision) in bulk.versions.iter().filter(|it| is_chosen(it.0, bulk.versions.len() as u64)) {
             keys += reader.check(history_prefix(batch), batch, Consistency::At(revision)).await?;
         }
@@ -144,12 +153,13 @@ impl Bulk {
 struct Reader<'a> {
     client: Client,
     name: &'a str,
-    may_lack_history: bool,
+    /// In BFT mode, a node has no history from before a snapshot that it has installed. Its log must show one.
+    bft_log: Option<&'a (PathBuf, usize)>,
 }
 
 impl Reader<'_> {
     fn new(api: Api, target: Target, name: &str) -> Reader<'_> {
-        Reader { client: Client::for_each_node(api, vec![target]).swap_remove(0), name, may_lack_history: false }
+        Reader { client: Client::for_each_node(api, vec![target]).swap_remove(0), name, bft_log: None }
     }
 
     /// Compares a batch with what was written. Returns the number of its keys.
@@ -159,7 +169,8 @@ impl Reader<'_> {
         let reply = match self.client.send_home(&request, Duration::ZERO).await {
             Err(Failure::NoEffect(code)) if code == ErrorCode::RevisionCompacted.as_str() => {
                 let finding = Finding::new("DUR-1", format!("{name} has lost history: {request:?}: {code}"));
-                return if self.may_lack_history { Ok(0) } else { Err(finding) };
+                let has_snapshot = self.bft_log.is_some_and(|(log, start)| has_installed_snapshot(log, *start));
+                return if has_snapshot { Ok(0) } else { Err(finding) };
             }
             Err(_) => self.client.send_home(&request, HEAL_TIMEOUT).await,
             reply => reply,
@@ -172,6 +183,12 @@ impl Reader<'_> {
             other => Err(Finding::new("LIVE-4", format!("{name}: {request:?}: {other:?}"))),
         }
     }
+}
+
+/// Returns whether a node's log reports a snapshot after the offset `start`.
+fn has_installed_snapshot(log: &Path, start: usize) -> bool {
+    let log = std::fs::read(log).unwrap_or_default();
+    String::from_utf8_lossy(log.get(start..).unwrap_or_default()).contains(INSTALLED)
 }
 
 fn find_difference(items: &[Item], expected: &[(String, String)]) -> Option<String> {
@@ -187,6 +204,14 @@ mod tests {
 
     fn items(prefix: &str, batch: u64) -> Vec<Item> {
         pairs(prefix, batch).into_iter().map(|(key, value)| Item { key, value, revision: 1, version: 1 }).collect()
+    }
+
+    #[test]
+    fn only_a_snapshot_after_the_history_was_written_explains_its_loss() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&log, format!("{INSTALLED}\nreplica started\n")).unwrap();
+        assert!(has_installed_snapshot(log.path(), 0));
+        assert!(!has_installed_snapshot(log.path(), INSTALLED.len()));
     }
 
     #[test]

@@ -185,6 +185,7 @@ pub fn summary(lines: &[RoundResult]) -> String {
     let mut names: Vec<&String> = lines.iter().flat_map(|line| line.faults.keys()).collect();
     names.sort_unstable();
     names.dedup();
+    let (mut limited, mut exceeded) = (0, 0);
     for name in names {
         let rounds: Vec<&RoundResult> = lines.iter().filter(|line| line.faults.contains_key(name)).collect();
         let times: u64 = rounds.iter().filter_map(|line| line.faults.get(name)).sum();
@@ -196,6 +197,10 @@ pub fn summary(lines: &[RoundResult]) -> String {
         };
         let limit = fault::by_name(name).and_then(|fault| fault.scope.gap_limit_ms());
         let over_limit = limit.map(|limit| gaps.iter().filter(|gap| **gap > limit).count());
+        if let Some(count) = over_limit {
+            limited += gaps.len();
+            exceeded += count;
+        }
         let or_none = |number: Option<u64>| number.map_or("-".to_owned(), |number| number.to_string());
         let bad = rounds.iter().filter(|line| !line.violations.is_empty());
         let _ = writeln!(
@@ -211,6 +216,7 @@ pub fn summary(lines: &[RoundResult]) -> String {
             bad.count()
         );
     }
+    let _ = writeln!(text, "\n{exceeded} of {limited} write pauses exceeded the promised limit (LIVE-1, LIVE-2).");
     let sums = |key: &str| -> u64 { lines.iter().filter_map(|line| line.ops.get(key)).sum() };
     let mut exits: BTreeMap<&str, u64> = BTreeMap::new();
     for (exit, times) in lines.iter().flat_map(|line| &line.ends) {
@@ -275,6 +281,13 @@ mod tests {
         result.set_findings(&vec![Finding::new("LIVE-4", "503 NOT_READY ".repeat(1000)); 20]);
         assert_eq!((result.violations.len(), result.evidence.len()), (1, EVIDENCE_MAX));
         assert!(result.evidence[0].starts_with("LIVE-4: 503 NOT_READY") && result.evidence[0].len() < 2100);
+    }
+
+    #[test]
+    fn pauses_above_the_promise_are_counted_although_they_fail_no_round() {
+        let text = summary(&[line(1, &[2_500, 2_501], &[]), line(2, &[4_000], &[])]);
+        assert!(text.contains("| 4000 | 2500 | 2 | 2 | 0 |"), "{text}");
+        assert!(text.contains("2 of 3 write pauses exceeded"), "{text}");
     }
 
     #[test]

@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 use pb::watch_create_request::FilterType;
 use std::fs::File;
 use std::os::fd::OwnedFd;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tonic::{Code, Request, Status};
 
 fn serializable(key: &str) -> pb::RangeRequest {
@@ -95,8 +95,14 @@ async fn each_lease_ends_in_its_own_revision(client: &EtcdClient) {
     let mut watch =
         client.watch(pb::WatchCreateRequest { key, range_end, filters, ..Default::default() }).await.unwrap();
     assert!(watch.next().await.created);
-    // On a slow machine, a lease may end before it gets its key.
-    let leased = join_all((1..=300).map(|id| put_leased(client, id, 3))).await.iter().flatten().count();
+    let put = async |id| {
+        let started = Instant::now();
+        let result = put_leased(client, id, 3).await;
+        // A lease ends before it gets its key only if the two calls take as long as its TTL.
+        assert!(result.is_ok() || started.elapsed() >= Duration::from_secs(3), "{result:?}");
+        result
+    };
+    let leased = join_all((1..=300).map(put)).await.iter().flatten().count();
     let mut revisions = Vec::new();
     while revisions.len() < leased {
         revisions.extend(watch.next().await.events.into_iter().map(|event| event.kv.unwrap().mod_revision));

@@ -1,5 +1,6 @@
 //! Tests that no acknowledged write is lost when daemons and nodes are killed under load.
 
+use crate::support::elections::Evidence;
 use crate::support::{TIMEOUT, TestCluster, await_healthy, healthy_three, light_load, put_ok, stop_and_verify};
 use mareedb_testbed::cluster::DAEMONS;
 use mareedb_testbed::failover::{Failure, Role, fail_daemon, kill_leader_node};
@@ -20,14 +21,16 @@ async fn each_daemon_of_leader_and_follower_may_be_killed_under_load() {
                 .await
                 .unwrap_or_else(|error| panic!("{error}"));
             assert!(round.restarts >= 1, "{round:?}");
+            let evidence = Evidence::collect(&testbed.cluster, &round).await;
+            eprintln!("{daemon} of the {role:?}: {evidence:?}");
             if daemon != "gatewayd" && !round.kept_leader() {
+                assert!(evidence.explains_elections(), "the term or leader changed: {round:#?}\n{evidence:#?}");
                 moved.push(round);
             }
         }
     }
     stop_and_verify(&testbed, load).await;
-    // On a busy machine, a follower may occasionally time out before the daemon restarts. Two changes in four rounds
-    // mean that the leader fails to resume.
+    // Two changes in four rounds mean that restarts are slow as a rule.
     assert!(moved.len() <= 1, "terms or leaders changed: {moved:#?}");
 }
 

@@ -1,6 +1,7 @@
 //! Tests that partition leaders stay in place while daemons restart.
 
 use super::{are_stable, await_partitions, client_at};
+use crate::support::elections::Evidence;
 use crate::support::{healthy_three, run_ok, stop_and_verify};
 use mareedb_api::v1::PartitionStatus;
 use mareedb_testbed::cluster::{DAEMONS, Node};
@@ -34,14 +35,17 @@ async fn partitions_keep_their_leaders_when_daemons_are_killed() {
     let (mut terms, mut changes) = (balanced_terms(&nodes[0]).await, Vec::new());
     for daemon in DAEMONS.into_iter().chain(["storaged"]) {
         for role in [Role::Leader, Role::Follower] {
-            fail_daemon(&testbed.cluster, &load, daemon, role, Failure::Crash).await.unwrap();
+            let round = fail_daemon(&testbed.cluster, &load, daemon, role, Failure::Crash).await.unwrap();
             let before = std::mem::replace(&mut terms, balanced_terms(&nodes[0]).await);
             if before != terms {
-                changes.push(format!("{daemon} of the {role:?}: {before:?} -> {terms:?}"));
+                let evidence = Evidence::collect(&testbed.cluster, &round).await;
+                let change = format!("{daemon} of the {role:?}: {before:?} -> {terms:?}");
+                assert!(evidence.explains_elections(), "terms changed: {change}\n{evidence:#?}");
+                changes.push(change);
             }
         }
     }
     stop_and_verify(&testbed, load).await;
-    // On a busy machine, a follower may occasionally time out before the daemon restarts.
+    // Several changes mean that restarts are slow as a rule.
     assert!(changes.len() <= 1, "terms changed: {changes:#?}");
 }

@@ -1,6 +1,7 @@
 //! Shared helpers for the system tests. They run a cluster of the executable under test on reserved addresses.
 
 pub mod api_spec;
+pub mod elections;
 pub mod peer;
 pub mod pki;
 pub mod real_etcd;

@@ -5,7 +5,7 @@ use crate::http::json_u64;
 use crate::load::{Load, Plan, micros};
 use nix::sys::signal::Signal;
 use serde::Serialize;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// Selects the node whose daemon fails by its role in the meta group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -27,6 +27,9 @@ pub struct Round {
     pub role: Role,
     /// Name of the affected node.
     pub node: String,
+    /// The time of the failure, for comparison with the nodes' logs.
+    #[serde(skip)]
+    pub failed_at: SystemTime,
     /// Longest write delay of each client after the failure, in microseconds. Writes that are still pending at the end
     /// count with their delay so far.
     pub stalls_us: Vec<u64>,
@@ -239,6 +242,7 @@ pub async fn fail_daemon(
         daemon,
         role,
         node: node.name.clone(),
+        failed_at: SystemTime::now() - failed_at.elapsed(),
         stalls_us,
         failed: load.failed() - failed_before,
         term: (json_u64(&before["term"]).unwrap_or(0), json_u64(&after["term"]).unwrap_or(0)),
@@ -289,6 +293,7 @@ pub async fn kill_leader_node(cluster: &mut Cluster, load: &Load) -> Result<Roun
         daemon: "the node",
         role: Role::Leader,
         node: cluster.nodes[index].name.clone(),
+        failed_at: SystemTime::now() - failed_at.elapsed(),
         stalls_us,
         failed: load.failed() - failed_before,
         term: (term(&before), term(&after)),

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 /// delay of a log line.
 const TOLERANCE: Duration = Duration::from_secs(2);
 /// Part of the message that storaged logs when it installs a snapshot, in every release.
-const INSTALLED: &str = "snapshot installed";
+pub(crate) const INSTALLED: &str = "snapshot installed";
 /// Parts of the error messages for missing history and for a corrupt replica. The same code has other reasons, such as
 /// an unknown revision, which no fault explains.
 const LACKS_HISTORY: &str = "compacted";

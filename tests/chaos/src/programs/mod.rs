@@ -13,6 +13,8 @@ mod restore;
 mod totals;
 mod verdict;
 
+pub(crate) use compactions::INSTALLED;
+
 use crate::checks::{Finding, HEAL_TIMEOUT};
 use crate::cluster::TestCluster;
 use crate::round::Plan;
@@ -85,7 +87,7 @@ impl Programs {
             let addrs: Vec<_> = (0..cluster.honest()).map(|at| cluster.node(at).etcd()).collect();
             Client::Etcd(Box::new(etcd::start(&shared, &addrs, &mut tasks).await?))
         } else {
-            Client::Native(native::start(&shared, &endpoints, &mut tasks).await?)
+            Client::Native(native::start(cluster, &shared, &endpoints, &mut tasks).await?)
         };
         let backup_dir = tempfile::tempdir().map_err(|error| error.to_string())?;
         let backup_timeout = if cluster.has_partitions { PARTITIONED_BACKUP_TIMEOUT } else { TIMEOUT };

@@ -4,14 +4,18 @@ use super::compactions::Compaction;
 use super::observations::{Contents, Shared};
 use super::{HOLDERS, STEP_INTERVAL, TIMEOUT, Tasks};
 use crate::checks::{Finding, HEAL_TIMEOUT};
+use crate::cluster::TestCluster;
+use crate::partitions::is_settled;
 use mareedb_client::{Client, Connection, Error, ErrorCode, Event, Watch, prefix, v1};
 use mareedb_history::check::events;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 const LEASE_TTL: Duration = Duration::from_secs(1);
 const KEY_TTL: Duration = Duration::from_millis(700);
+/// Twice the default timeout of a request. The programs' own timeout is shorter, and is divided among the nodes.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns a client that tries the endpoint with this number first.
 pub(super) fn connect(endpoints: &[String], number: usize) -> Client {
@@ -21,14 +25,17 @@ pub(super) fn connect(endpoints: &[String], number: usize) -> Client {
 }
 
 /// Starts the programs, and returns a client for [`settle`].
-pub(super) async fn start(shared: &Arc<Shared>, endpoints: &[String], tasks: &mut Tasks) -> Result<Client, String> {
+pub(super) async fn start(
+    cluster: &TestCluster,
+    shared: &Arc<Shared>,
+    endpoints: &[String],
+    tasks: &mut Tasks,
+) -> Result<Client, String> {
     let client = |number| connect(endpoints, number);
     let Tasks { watching, working } = tasks;
     for number in 0..endpoints.len() {
         let client = client(number);
-        let opened = open_watch(shared, &client, number, Some(HEAL_TIMEOUT))
-            .await
-            .map_err(|error| format!("cannot open a watch: {error}"))?;
+        let opened = open_first_watch(cluster, shared, &client, number).await?;
         watching.spawn(keep_watching(shared.clone(), client, number, opened));
     }
     for number in 0..HOLDERS {
@@ -91,24 +98,42 @@ pub(super) fn record_error(shared: &Shared, context: &str, error: &Error) {
 /// A watch, and the time at which it was requested.
 type Opened = (Watch, u64);
 
-/// Opens and registers a watch of the changes from now on. Retries until `limit` after the start of the round, because
-/// on a busy machine a newly split partition may not be ready within one request timeout.
-async fn open_watch(shared: &Shared, client: &Client, number: usize, limit: Option<Duration>) -> Result<Opened, Error> {
+/// Opens and registers a watch of the changes from now on.
+async fn open_watch(shared: &Shared, client: &Client, number: usize) -> Result<Opened, Error> {
     let ranges = shared.prefixes.iter().map(prefix).collect();
     let request = v1::WatchRequest { ranges, previous: true, progress_ms: 200, ..v1::WatchRequest::default() };
+    let opened_ns = shared.now_ns();
+    let watch = client.watch_by(request).await;
+    let watch = watch.inspect_err(|error| record_compaction(shared, client, number, opened_ns, 0, error))?;
+    shared.add_watch(number, &shared.prefixes, watch.revision());
+    Ok((watch, opened_ns))
+}
+
+/// Opens a watch before the faults start. It retries only errors that are documented as retryable, and for longer than
+/// [`OPEN_TIMEOUT`] only while a partition is seen to be split or moved.
+async fn open_first_watch(
+    cluster: &TestCluster,
+    shared: &Shared,
+    client: &Client,
+    number: usize,
+) -> Result<Opened, String> {
+    let mut settled_at = Instant::now();
     loop {
-        let opened_ns = shared.now_ns();
-        let error = match client.watch_by(request.clone()).await {
-            Ok(watch) => {
-                shared.add_watch(number, &shared.prefixes, watch.revision());
-                return Ok((watch, opened_ns));
-            }
+        let error = match open_watch(shared, client, number).await {
+            Ok(opened) => return Ok(opened),
             Err(error) => error,
         };
-        record_compaction(shared, client, number, opened_ns, 0, &error);
-        if !(error.is_temporary() || is_compacted(&error)) || limit.is_some_and(|it| shared.started.elapsed() >= it) {
-            return Err(error);
+        let partitions = cluster.partitions(0).await.unwrap_or_default();
+        if cluster.has_partitions && !partitions.iter().all(is_settled) {
+            settled_at = Instant::now();
         }
+        let is_retryable = error.code().map_or(error.is_temporary(), ErrorCode::retryable);
+        if !is_retryable || settled_at.elapsed() >= OPEN_TIMEOUT || shared.started.elapsed() >= HEAL_TIMEOUT {
+            return Err(format!(
+                "cannot open a watch on a healthy cluster: {error}; the partitions are {partitions:?}"
+            ));
+        }
+        shared.seen().open_errors.push(format!("watch {number} failed to open: {error}"));
         sleep(STEP_INTERVAL).await;
     }
 }
@@ -132,10 +157,11 @@ fn record_compaction(shared: &Shared, client: &Client, watch: usize, opened_ns: 
 async fn keep_watching(shared: Arc<Shared>, client: Client, number: usize, opened: Opened) {
     let mut error = follow(&shared, &client, number, opened).await;
     while is_compacted(&error) {
-        error = match open_watch(&shared, &client, number, None).await {
-            Ok(opened) => follow(&shared, &client, number, opened).await,
-            Err(error) => error,
-        };
+        match open_watch(&shared, &client, number).await {
+            Ok(opened) => error = follow(&shared, &client, number, opened).await,
+            Err(failure) if failure.is_temporary() || is_compacted(&failure) => sleep(STEP_INTERVAL).await,
+            Err(failure) => error = failure,
+        }
     }
     shared.seen().findings.push(Finding::new("ANSWER", format!("watch failed: {error}")));
     shared.end_watch(number);

@@ -42,6 +42,8 @@ pub(super) struct Observations {
     pub backups: Vec<Backup>,
     /// The errors of the backups that did not complete.
     pub backup_errors: Vec<String>,
+    /// The errors after which a watch was requested again before the faults started.
+    pub open_errors: Vec<String>,
     pub findings: Vec<Finding>,
 }
 

@@ -35,11 +35,13 @@ pub(super) fn check(shared: &Shared, causes: &Causes) -> Checked {
     let own = [
         ("backups", backups),
         ("failed-backups", seen.backup_errors.len() as u64),
+        ("retried-watches", seen.open_errors.len() as u64),
         ("compacted-watches", seen.compactions.len() as u64),
         ("watched-transfers", transfers),
     ];
     let counts = checked.chain(own.map(|(kind, count)| (kind.to_owned(), count))).collect();
-    let responses = seen.compactions.iter().map(|it| format!("{it:?}")).chain(seen.backup_errors).collect();
+    let errors = seen.open_errors.into_iter().chain(seen.backup_errors);
+    let responses = seen.compactions.iter().map(|it| format!("{it:?}")).chain(errors).collect();
     Checked { findings, counts, responses }
 }
 

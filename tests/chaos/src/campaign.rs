@@ -1,7 +1,7 @@
 //! Runs rounds until the time limit, records their results, and saves the evidence for violations.
 
 use crate::checks::{Finding, LogCursors};
-use crate::cluster::files::copy_dir;
+use crate::cluster::files::save_nodes;
 use crate::cluster::{BackgroundTasks, Setup, TestCluster};
 use crate::contents::RetainedKeys;
 use crate::fault::parse_list;
@@ -282,9 +282,14 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
 fn stop_and_save(cluster: &TestCluster, to: &Path, mut responses: Vec<String>) -> Result<(), String> {
     cluster.stop().unwrap_or_else(|reason| println!("{reason}"));
     responses.extend(cluster.take_responses());
-    copy_dir(&cluster.dir, &to.join("nodes"))
+    let note = std::fs::create_dir_all(to)
         .and_then(|()| std::fs::write(to.join("responses.txt"), responses.join("\n")))
-        .map_err(|error| error.to_string())
+        .and_then(|()| save_nodes(&cluster.dir, &to.join("nodes")))
+        .map_err(|error| error.to_string())?;
+    if let Some(note) = note {
+        println!("{note}");
+    }
+    Ok(())
 }
 
 fn summary_line(round: &Round) -> String {

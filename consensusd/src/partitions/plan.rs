@@ -8,7 +8,7 @@
 
 use super::Reports;
 use super::leader_balance::{Choice, even_out};
-use super::steps::is_healthy;
+use super::steps::{awaits_sweep, is_healthy};
 use crate::members::voters::voter_count;
 use crate::members::{MemberRecord, Metadata, NodeState, Observation, Observations, PartitionRecord, Role};
 use crate::messages::partition_report::PartitionReport;
@@ -84,8 +84,10 @@ impl<'a> Planner<'a> {
             let (report, weight) = (planner.report(*group), planner.weight(*group));
             for replica in record.replicas.iter().filter(|it| it.role != Role::Leaving) {
                 *planner.loads.entry(replica.node).or_default() += weight;
-                let is_copied =
-                    |report: &PartitionReport| !report.is_voter(replica.id) && !report.is_caught_up(replica.id);
+                let is_copied = |report: &PartitionReport| {
+                    let is_waiting = report.replica(replica.id).is_none() && awaits_sweep(report, input.observed);
+                    !report.is_voter(replica.id) && !report.is_caught_up(replica.id) && !is_waiting
+                };
                 if report.is_some_and(is_copied) && planner.is_healthy(replica.node) {
                     planner.copying.insert(*group);
                 }
@@ -172,7 +174,9 @@ impl<'a> Planner<'a> {
     }
 
     fn may_copy(&self, group: GroupId) -> bool {
-        self.copying.len() < COPIES_MAX && !self.copying.contains(&group)
+        self.copying.len() < COPIES_MAX
+            && !self.copying.contains(&group)
+            && !self.report(group).is_some_and(|report| awaits_sweep(report, self.input.observed))
     }
 
     fn set_role(&mut self, group: GroupId, node: NodeId, role: Role) {
@@ -374,10 +378,11 @@ impl<'a> Planner<'a> {
         self.metadata.partitions.entry(group).and_modify(|record| record.are_replicas_pinned &= !is_replaced);
     }
 
-    /// Whether a partition is neither pinned, changing nor short of a healthy replica.
+    /// Whether a partition is neither pinned, sweeping, changing nor short of a healthy replica.
     fn is_movable(&self, group: GroupId, report: &PartitionReport) -> bool {
         let record = self.record(group);
         !record.are_replicas_pinned
+            && !report.is_sweeping
             && record.is_satisfied(report)
             && record.replicas.iter().all(|it| is_healthy(report, self.input.observed, it.id))
     }

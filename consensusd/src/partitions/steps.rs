@@ -18,7 +18,7 @@ pub enum Step {
     /// Ask the leader to confirm the reported membership. PART-5: leaving replicas that are no longer in it are removed
     /// from the record only after that.
     Confirm,
-    /// Wait for a replica to catch up, for nodes to come online, or for a leadership transfer.
+    /// Wait for a replica to catch up, for nodes to come online, for a sweep, or for a leadership transfer.
     Wait,
 }
 
@@ -42,6 +42,14 @@ pub fn is_healthy(report: &PartitionReport, observed: &Observations, id: Replica
     let node =
         report.replica(id).filter(|replica| replica.is_caught_up).and_then(|replica| observed.get(&replica.node));
     node.is_some_and(|node| node.is_responsive() && node.can_write)
+}
+
+/// Whether new replicas wait for the partition's sweep, because they would also receive the keys of its former parent.
+/// They do not wait if a voter is unhealthy, or if the partition could not survive the loss of one.
+pub(super) fn awaits_sweep(report: &PartitionReport, observed: &Observations) -> bool {
+    let is_redundant =
+        |voters: &Vec<ReplicaId>| voters.len() >= 3 && voters.iter().all(|id| is_healthy(report, observed, *id));
+    report.is_sweeping && report.voters.iter().all(is_redundant)
 }
 
 /// The next step of a partition that `leader` leads.
@@ -74,6 +82,9 @@ pub fn next(
     let is_assigned = |id: ReplicaId| record.replicas.iter().any(|it| it.id == id && it.role != Role::Leaving);
     let mut replicas: BTreeSet<_> = current().filter(|(id, _)| last.contains(id) || is_assigned(*id)).collect();
     replicas.extend(record.replicas.iter().filter(|it| it.role != Role::Leaving).map(|it| (it.id, it.node)));
+    if awaits_sweep(report, observed) && replicas.iter().any(|(id, _)| report.replica(*id).is_none()) {
+        return Step::Wait;
+    }
     if replicas != current().collect() {
         return Step::Change(membership(metadata, vec![last], replicas.into_iter()));
     }

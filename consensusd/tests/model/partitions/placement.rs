@@ -67,3 +67,32 @@ fn only_the_partitions_that_are_healed_lose_their_pins() {
     model.converge();
     assert_eq!(Vec::from_iter(model.metadata.partitions.values().map(|it| it.are_replicas_pinned)), are_unaffected);
 }
+
+#[test]
+fn a_partition_is_copied_before_its_sweep_only_to_restore_redundancy() {
+    let sweeping = |is_sweeping, model: &mut Model| {
+        model.groups.values_mut().for_each(|(_, report)| report.is_sweeping = is_sweeping);
+        model.converge().0
+    };
+    let request_moves = |model: &mut Model| {
+        for (group, record) in model.metadata.partitions.iter_mut().take(COPIES_MAX) {
+            record.set_role(*group, NodeId(4), Role::Voter, &mut model.metadata.cluster.next_replica);
+            record.set_role(*group, NodeId(3), Role::Leaving, &mut model.metadata.cluster.next_replica);
+        }
+    };
+    let crowd_a_zone =
+        |model: &mut Model| model.metadata.zones = (1..).map(NodeId).zip("aabc".chars().map(String::from)).collect();
+    let remove_a_node =
+        |model: &mut Model| model.metadata.nodes.get_mut(&NodeId(3)).unwrap().state = NodeState::Leaving;
+    let causes: [fn(&mut Model); 3] = [request_moves, crowd_a_zone, remove_a_node];
+    for cause in causes {
+        let mut model = Model::new(1, 4, 6, 1 << 30);
+        cause(&mut model);
+        assert_eq!(sweeping(true, &mut model), 0);
+        assert!(sweeping(false, &mut model) >= COPIES_MAX);
+    }
+
+    let mut model = Model::new(1, 4, 6, 1 << 30);
+    model.kill(3);
+    assert_eq!(sweeping(true, &mut model), 6);
+}

@@ -11,7 +11,7 @@ use crate::state::records::{self, Version, VersionRef};
 use crate::state::values::large_bytes;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
+use mareedb_ipc::wire::stable::command::{PARTITION_LEVEL, SCALE_LEVEL};
 use mareedb_ipc::wire::stable::expiry::Expiry;
 use mareedb_ipc::wire::stable::local_query::ChangeKind;
 use mareedb_planted::planted;
@@ -330,8 +330,8 @@ pub(super) fn remove_foreign(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Resu
     if let Some(expiry) = old.expiry.as_ref().filter(|expiry| expiry.lease != 0) {
         shared_leases::on_key_moved(batch, expiry.lease, key)?;
     }
-    if raw.len() >= large_bytes() {
-        // Garbage collection of the history is what releases the value in its value file (SM-13).
+    if raw.len() >= large_bytes() && batch.state.level < SCALE_LEVEL {
+        // Release 0.3.0 frees a large value only through the history, and all replicas must have the same history.
         supersede(batch, key, &old, raw, batch.state.clock)?;
     } else {
         release_version(batch, key, &old)?;

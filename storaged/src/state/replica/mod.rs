@@ -351,10 +351,8 @@ impl Replica {
             if finished.superseded_bytes > 0 {
                 self.cleanup.lock().add(finished.superseded_bytes, finished.retained_bytes, self.newest_revision());
             }
-            if has_cleared {
-                self.tree.values().reset_usage();
-            }
             if has_cleared || has_swept {
+                self.tree.values().reset_usage();
                 self.request_cleanup();
             }
             self.written.fetch_add(bytes, Ordering::AcqRel);

@@ -16,6 +16,7 @@ use mareedb_ipc::wire::stable::tamperlock::QuarantineCause;
 use mareedb_ipc::wire::stable::ticket::Ticket;
 use mareedb_ipc::wire::tamperlock::IntegrityChange;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision, decode};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 pub(super) const PARENT: GroupId = GroupId(1);
@@ -155,6 +156,35 @@ fn each_half_serves_its_own_keys_only_and_sweeps_out_the_others() {
     assert_eq!((count(&store, PARENT, "", "1200"), count(&store, CHILD, "1200", "")), (Ok(1_199), Ok(1_301)));
     copy(&store, &learner, PARENT);
     copy(&store, &learner, CHILD);
+}
+
+#[test]
+fn a_swept_partition_neither_keeps_nor_sends_the_large_values_of_its_parent() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let puts = (1..=2_500).map(|at| put(at, &format!("{at:04}")));
+    apply(&store, PARENT, 1, [Command::Raise { level: LEVEL }, OPEN].into_iter().chain(puts));
+    let split = Split { at: "2500".into(), child: CHILD, members: "m".into() };
+    apply(&store, PARENT, 1, [Command::BeginSplit(Box::new(split))]);
+    store.clone_from_parent(CHILD, PARENT).unwrap();
+    let shares_value_files = || {
+        while store.maintain().unwrap() {}
+        let trees = std::fs::read_dir(dir.path()).unwrap();
+        let mut files = trees.flat_map(|tree| std::fs::read_dir(tree.unwrap().path().join("values"))).flatten();
+        files.any(|file| file.unwrap().metadata().unwrap().nlink() > 1)
+    };
+    assert!(shares_value_files());
+
+    apply(&store, CHILD, 1, std::iter::repeat_n(Command::Sweep, 4));
+    let (id, _) = store.open_snapshot(CHILD).unwrap();
+    let pairs = store.read_snapshot(id, &Bytes::new(), u32::MAX).unwrap().entries;
+    store.close_snapshot(id);
+    assert_eq!(pairs.iter().filter(|(key, _)| matches!(key[0], b'd' | b'g' | b'h')).count(), 1);
+    while store.maintain().unwrap() {}
+    apply(&store, CHILD, 1, [OPEN]);
+    store.flush(CHILD).unwrap();
+    assert!(!shares_value_files());
+    assert_eq!((count(&store, PARENT, "", "2500"), count(&store, CHILD, "2500", "")), (Ok(2_499), Ok(1)));
 }
 
 /// TL-4

@@ -1,7 +1,7 @@
 //! Decides whether a slow restart or a stalled disk explains the elections after a daemon was killed.
 
 use super::poll_until;
-use mareedb_api::v1::{Election, ElectionsResponse};
+use mareedb_api::rest::{Decimal, Election, Elections};
 use mareedb_testbed::cluster::{Cluster, Node};
 use mareedb_testbed::failover::Round;
 use std::time::SystemTime;
@@ -43,7 +43,7 @@ impl Evidence {
         let mut disks = cluster.nodes.iter().filter(|it| it.name != round.node || round.daemon != "storaged");
         let has_stalled_disk = disks.any(|it| logged_after_ms(it, STALLED, killed_ms).is_some());
         let list = poll_until(async || node.get_json("/v1/cluster/elections").await).await;
-        let list: ElectionsResponse = serde_json::from_value(list).expect("the elections should be valid");
+        let list: Elections = serde_json::from_value(list).expect("the elections should be valid");
         let elections = list.items.into_iter().filter(|it| it.at_unix_ms >= killed_ms).collect();
         Evidence { node: round.node.clone(), away_ms, has_stalled_disk, elections }
     }
@@ -62,7 +62,8 @@ impl Evidence {
 #[test]
 fn only_a_long_absence_or_a_stalled_disk_explains_an_election() {
     let explains = |away_ms, has_stalled_disk, reason: &str| {
-        let elections = vec![Election { leader: "node2".into(), reason: reason.into(), ..Election::default() }];
+        let (group, term) = (Decimal(1), Decimal(2));
+        let elections = vec![Election { at_unix_ms: 0, group, term, leader: "node2".into(), reason: reason.into() }];
         Evidence { node: "node1".into(), away_ms, has_stalled_disk, elections }.explains_elections()
     };
     assert!(explains(1_600, false, "nothing was heard of node1"));

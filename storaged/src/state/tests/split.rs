@@ -162,8 +162,9 @@ fn each_half_serves_its_own_keys_only_and_sweeps_out_the_others() {
 fn a_swept_partition_neither_keeps_nor_sends_the_large_values_of_its_parent() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let puts = (1..=2_500).map(|at| put(at, &format!("{at:04}")));
-    apply(&store, PARENT, 1, [Command::Raise { level: LEVEL }, OPEN].into_iter().chain(puts));
+    // Only the batches after the one that raises the level use value files.
+    apply(&store, PARENT, 1, [Command::Raise { level: LEVEL }, OPEN]);
+    apply(&store, PARENT, 1, (1..=2_500).map(|at| put(at, &format!("{at:04}"))));
     let split = Split { at: "2500".into(), child: CHILD, members: "m".into() };
     apply(&store, PARENT, 1, [Command::BeginSplit(Box::new(split))]);
     store.clone_from_parent(CHILD, PARENT).unwrap();

@@ -186,8 +186,8 @@ fn follow_log_level(shared: &SharedLevel, level: &Level) {
 /// Returns a panic hook that aborts the process without blocking. The standard hook could block on a full stderr, which
 /// would keep the process running with a broken invariant.
 ///
-/// `std::thread::spawn`, which libraries such as glommio call, and tokio's `spawn_blocking` also panic if a limit of
-/// the system is reached. That is not a bug, so the process then names the limits and exits without a core dump.
+/// `std::thread::spawn`, which some libraries call, and tokio's `spawn_blocking` also panic if a limit of the system is
+/// reached. That is not a bug, so the process then names the limits and exits without a core dump.
 fn panic_hook(
     status_page: StatusPageWriter,
     output: Option<Output>,

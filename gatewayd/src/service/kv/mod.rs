@@ -19,7 +19,7 @@ pub(crate) use range::{continue_at, key_range};
 use crate::auth::Caller;
 use crate::limits::admission::Kind;
 use crate::limits::sizes::{check_length, page_size};
-use crate::router::{Freshness, Router};
+use crate::router::{Freshness, RETRY_DELAY, Router};
 use bytes::Bytes;
 use convert::{Lifetime, to_item};
 use mareedb_api::v1::Consistency;
@@ -65,15 +65,20 @@ impl KvService {
         identity: Identity<'_>,
         deadline: Instant,
     ) -> Result<TxnResult, ApiError> {
+        let has_range = txn.ops().any(|op| matches!(op, Op::Range { .. } | Op::Sorted { .. }));
+        let items_max = match if has_range { self.txn_items_max(deadline).await } else { Ok(0) } {
+            Ok(items_max) => items_max,
+            Err(error) if identity.signature.is_empty() => return Err(error),
+            Err(error) => return Err(ApiError { retryable: true, ..signature::to_outcome_unknown(error) }),
+        };
         let idempotency = new_idempotency_key(&txn, identity.idempotency_key)?;
         let signature = self.signature(identity)?;
         // Clamp the limits after fingerprinting, because a retry may arrive at a node with a different limit.
         for op in txn.success.iter_mut().chain(&mut txn.failure) {
             if let Op::Range { limit, .. } | Op::Sorted { limit, .. } = op {
-                let allowed = self.txn_items(*limit);
+                let allowed = page_size(u64::from(*limit), items_max);
                 if std::mem::replace(limit, allowed) != allowed && signature.is_some() {
-                    let message =
-                        format!("a range in a signed transaction requires a limit between 1 and {}", self.txn_items(0));
+                    let message = format!("a range in a signed transaction requires a limit between 1 and {items_max}");
                     return Err(ApiError::bad_request(message));
                 }
             }
@@ -96,12 +101,22 @@ impl KvService {
         Ok((result.revision.0, result.results.pop()))
     }
 
-    /// Returns the effective item limit of a range in a transaction. In BFT mode all nodes use the cluster's limit,
-    /// because the fingerprint covers the transaction as it is logged (BFT-11).
-    fn txn_items(&self, limit: u32) -> u32 {
-        match self.router.view().and_then(|view| Some(view.bft.as_ref()?.page_items)) {
-            Some(max) => page_size(limit.into(), max),
-            None => self.router.page_items(limit.into()),
+    /// Returns the maximum number of items of a range in a transaction. In BFT mode all nodes use the cluster's limit,
+    /// because the fingerprint covers the transaction as it is logged (BFT-11). It is unknown until the validator runs.
+    async fn txn_items_max(&self, deadline: Instant) -> Result<u64, ApiError> {
+        if !self.router.is_bft() {
+            return Ok(self.router.config.limits.page_items_max);
+        }
+        loop {
+            let seen = self.router.view();
+            if let Some(bft) = seen.as_ref().and_then(|view| view.bft.as_ref()) {
+                return Ok(bft.page_items);
+            }
+            if Instant::now() >= deadline || seen.as_ref().is_some_and(|view| view.blocked.is_some()) {
+                return Err(self.router.not_ready());
+            }
+            let _slot = self.router.admit(Kind::Write)?;
+            self.router.wait_for_view_after(seen.as_ref(), RETRY_DELAY, deadline).await;
         }
     }
 
@@ -340,10 +355,16 @@ fn freshness(consistency: i32, max_staleness_ms: u64) -> Result<Freshness, ApiEr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::router::tests::TestNode;
+    use crate::daemons::tests::later;
+    use crate::router::tests::{TestNode, view};
     use crate::text::display_key;
     use mareedb_api::keys::next_key;
     use mareedb_config::Config;
+    use mareedb_ipc::wire::bft::BftView;
+    use mareedb_ipc::wire::decode;
+    use mareedb_ipc::wire::gateway::FromConsensus;
+    use mareedb_ipc::wire::stable::command::Command;
+    use mareedb_ipc::wire::view::ClusterView;
 
     #[test]
     fn max_staleness_relaxes_only_linearizable_reads() {
@@ -382,5 +403,24 @@ mod tests {
         let long = display_key(&[b'k'; 4096]);
         assert!(long.len() < 150 && long.ends_with("of 4096 bytes"), "{long}");
         assert_eq!(display_key(&[b'k'; 100]).len(), "the key ''".len() + 100);
+    }
+
+    #[tokio::test]
+    async fn bft_11_a_range_gets_the_limit_of_the_cluster_even_before_the_validator_runs() {
+        let mut config = Config::default();
+        config.cluster.bft_mode = true;
+        config.limits.page_items_max = 10;
+        let mut node = TestNode::new(config);
+        let kv = node.services.kv.clone();
+        let range = |limit| Txn::from(Op::Range { start: "a".into(), end: "b".into(), limit });
+        let identity = Identity { idempotency_key: "once", signature: "" };
+        let mut write = Box::pin(kv.transact(Caller::internal(), range(0), identity, later()));
+        assert!(futures::poll!(write.as_mut()).is_pending());
+        let bft = BftView { has_quorum: true, page_items: 100, ..BftView::default() };
+        node.consensus_sends(&FromConsensus::View(Box::new(ClusterView { bft: Some(bft), ..view(1, 1) })));
+        let (_, command) = node.first_proposal(write.as_mut()).await;
+        let command: Command = decode(&command).unwrap();
+        let Command::Write { txn, .. } = command else { panic!("{command:?}") };
+        assert_eq!(txn, range(100));
     }
 }

@@ -153,6 +153,8 @@ fn bounded(mut stats: v1::VitalsResponse) -> Option<v1::VitalsResponse> {
     }
     samples.retain(is_valid);
     slow.retain(|part| part.encoded_len() <= SLOW_PART_BYTES_MAX && part.steps.len() <= SLOW_STEPS_MAX);
+    // BFT-14: a string that is encoded twice keeps the capacity of its longer value, but its copy does not.
+    let slow = slow.as_slice().to_vec();
     for node in &mut others {
         node.samples.retain(is_valid);
     }
@@ -165,4 +167,19 @@ fn is_valid(sample: &v1::Sample) -> bool {
     let end = first.saturating_add(sample.write_counts.len());
     // The last bucket has no upper bound.
     end <= BOUNDS_US.len() + 1 && sample.encoded_len() <= SAMPLE_BYTES_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bft_14_a_slow_part_does_not_keep_the_memory_of_an_overwritten_field() {
+        let encoded = |key: String| v1::SlowPart { key, ..v1::SlowPart::default() }.encode_to_vec();
+        let twice = [encoded("k".repeat(1 << 20)), encoded("k".into())].concat();
+        let slow = vec![v1::SlowPart::decode(&twice[..]).unwrap()];
+        let stats = bounded(v1::VitalsResponse { slow, ..v1::VitalsResponse::default() }).unwrap();
+        assert_eq!(stats.slow[0].key, "k");
+        assert!(stats.slow[0].key.capacity() <= SLOW_PART_BYTES_MAX);
+    }
 }

@@ -8,7 +8,7 @@ use hyper_util::rt::TokioIo;
 use mareedb_api::v1;
 use mareedb_api::values::AuthMode;
 use mareedb_ipc::world::wall_ms;
-use mareedb_ipc::{BOUNDS_US, SAMPLE_BYTES_MAX};
+use mareedb_ipc::{BOUNDS_US, Role, SAMPLE_BYTES_MAX};
 use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +37,9 @@ const SLOW_PART_BYTES_MAX: usize = 2 << 10;
 const SLOW_STEPS_MAX: usize = 64;
 /// Maximum size of the rest of a response, which describes daemons, rings and replicas.
 const REMAINDER_BYTES_MAX: usize = 256 << 10;
+/// The limits on a daemon's name and threads. The overview repeats the name for each thread (BFT-14).
+const DAEMON_NAME_BYTES_MAX: usize = 64;
+const THREADS_MAX: usize = 1_024;
 
 #[derive(Clone)]
 pub(crate) struct Client {
@@ -151,6 +154,9 @@ fn bounded(mut stats: v1::VitalsResponse) -> Option<v1::VitalsResponse> {
     if stats.encoded_len() > REMAINDER_BYTES_MAX {
         return None;
     }
+    if let Some(status) = &mut stats.status {
+        bound_status(status);
+    }
     samples.retain(is_valid);
     slow.retain(|part| part.encoded_len() <= SLOW_PART_BYTES_MAX && part.steps.len() <= SLOW_STEPS_MAX);
     // BFT-14: a string that is encoded twice keeps the capacity of its longer value, but its copy does not.
@@ -159,6 +165,15 @@ fn bounded(mut stats: v1::VitalsResponse) -> Option<v1::VitalsResponse> {
         node.samples.retain(is_valid);
     }
     Some(v1::VitalsResponse { samples, slow, others, ..stats })
+}
+
+/// Shortens the lists whose items take far more memory in an overview or a diagnosis than in the response.
+fn bound_status(status: &mut v1::NodeStatusResponse) {
+    status.daemons.retain(|daemon| daemon.name.len() <= DAEMON_NAME_BYTES_MAX);
+    status.daemons.truncate(Role::DAEMONS.len());
+    for daemon in &mut status.daemons {
+        daemon.threads.truncate(THREADS_MAX);
+    }
 }
 
 /// Whether a correct node could have recorded this sample.
@@ -181,5 +196,24 @@ mod tests {
         let stats = bounded(v1::VitalsResponse { slow, ..v1::VitalsResponse::default() }).unwrap();
         assert_eq!(stats.slow[0].key, "k");
         assert!(stats.slow[0].key.capacity() <= SLOW_PART_BYTES_MAX);
+    }
+
+    fn bounded_status(status: v1::NodeStatusResponse) -> v1::NodeStatusResponse {
+        let stats = v1::VitalsResponse { status: Some(status), ..v1::VitalsResponse::default() };
+        bounded(stats).unwrap().status.unwrap()
+    }
+
+    #[test]
+    fn bft_14_the_daemons_and_threads_of_a_report_are_bounded() {
+        let daemon = |name: String, threads: usize| v1::Daemon {
+            name,
+            threads: vec![v1::Thread { name: String::new(), cpu_permille: 10 }; threads],
+            ..v1::Daemon::default()
+        };
+        let mut daemons = vec![daemon("d".repeat(100_000), 1), daemon("gatewayd".into(), 30_000)];
+        daemons.resize(1_000, daemon("storaged".into(), 1));
+        let status = bounded_status(v1::NodeStatusResponse { daemons, ..v1::NodeStatusResponse::default() });
+        let kept: Vec<_> = status.daemons.iter().map(|it| (it.name.as_str(), it.threads.len())).collect();
+        assert_eq!(kept, [("gatewayd", THREADS_MAX), ("storaged", 1), ("storaged", 1)]);
     }
 }

@@ -40,6 +40,8 @@ const REMAINDER_BYTES_MAX: usize = 256 << 10;
 /// The limits on a daemon's name and threads. The overview repeats the name for each thread (BFT-14).
 const DAEMON_NAME_BYTES_MAX: usize = 64;
 const THREADS_MAX: usize = 1_024;
+/// Maximum number of a node's certificates, each of which can become a finding (BFT-14).
+const CERTIFICATES_MAX: usize = 64;
 
 #[derive(Clone)]
 pub(crate) struct Client {
@@ -174,6 +176,12 @@ fn bound_status(status: &mut v1::NodeStatusResponse) {
     for daemon in &mut status.daemons {
         daemon.threads.truncate(THREADS_MAX);
     }
+    if let Some(security) = &mut status.security
+        && security.needed_certificates.len() > CERTIFICATES_MAX
+    {
+        security.needed_certificates.sort_by_key(|certificate| certificate.expires_unix_ms);
+        security.needed_certificates.truncate(CERTIFICATES_MAX);
+    }
 }
 
 /// Whether a correct node could have recorded this sample.
@@ -215,5 +223,15 @@ mod tests {
         let status = bounded_status(v1::NodeStatusResponse { daemons, ..v1::NodeStatusResponse::default() });
         let kept: Vec<_> = status.daemons.iter().map(|it| (it.name.as_str(), it.threads.len())).collect();
         assert_eq!(kept, [("gatewayd", THREADS_MAX), ("storaged", 1), ("storaged", 1)]);
+    }
+
+    #[test]
+    fn bft_14_a_report_keeps_only_the_certificates_that_expire_first() {
+        let certificate = |expires_unix_ms| v1::NeededCertificate { expires_unix_ms, ..Default::default() };
+        let needed_certificates = (1..=30_000).rev().map(certificate).collect();
+        let security = Some(v1::Security { needed_certificates, ..v1::Security::default() });
+        let status = bounded_status(v1::NodeStatusResponse { security, ..v1::NodeStatusResponse::default() });
+        let kept = status.security.unwrap().needed_certificates;
+        assert_eq!((kept.len(), kept[0].expires_unix_ms), (CERTIFICATES_MAX, 1));
     }
 }

@@ -1,6 +1,6 @@
 //! The gRPC TamperLock service.
 
-use super::{GrpcResult, Handlers, with_timeout};
+use super::{GrpcResult, Handlers, charged, with_timeout};
 use crate::pipeline::operation;
 use crate::service::tamperlock;
 use mareedb_api::v1;
@@ -40,7 +40,8 @@ impl Trust for Handlers {
 
     async fn attest(&self, request: Request<v1::AttestRequest>) -> GrpcResult<v1::Attestation> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.measure(&operation::ATTEST, crate::service::bft::attest(&self.router, &caller, request)).await
+        let response = Box::pin(crate::service::bft::attest(&self.router, &caller, request));
+        self.measure(&operation::ATTEST, response).await.map(charged)
     }
 
     async fn seal(&self, request: Request<v1::SealRequest>) -> GrpcResult<v1::SealResponse> {

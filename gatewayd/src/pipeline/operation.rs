@@ -86,7 +86,7 @@ operations! {
     "Partitioning/Split" => SPLIT_PARTITION = cluster_change(OPERATOR).measured("split_partition");
     "Partitioning/Move" => MOVE_PARTITION = cluster_change(REPAIR).measured("move_partition");
 
-    "Trust/Attest" => ATTEST = status(KEYS).measured("get");
+    "Trust/Attest" => ATTEST = read(KEYS).measured("get");
     "Trust/Checkpoint" | "Trust/Receipt" | "Trust/Proof" | "Trust/Consistency" | "Trust/Tile" => PROVE = status(PROOF);
     "Trust/Seal" => SEAL = cluster_change(OPERATOR);
     "Trust/Rebuild" | "Trust/Release" => REPAIR_REPLICA = cluster_change(REPAIR);

@@ -115,7 +115,8 @@ pub(super) async fn get_key(app: &App, caller: &Caller, params: &Params, parts: 
         if let Some(nonce) = params.text("attest") {
             params.finish()?;
             let request = v1::AttestRequest { key, nonce, timeout_ms: params.timeout_ms() };
-            return Ok(json(&Box::pin(crate::service::bft::attest(&app.router, caller, request)).await?));
+            let attestation = Box::pin(crate::service::bft::attest(&app.router, caller, request));
+            return Ok(attestation.await?.map(|it| json(&it)).into_response());
         }
         if let Some(limit) = params.number("history")? {
             return Box::pin(versions(app, caller, params, key, limit)).await;

@@ -2,6 +2,7 @@
 
 use crate::auth::{Caller, ReadConsistency};
 use crate::diagnostics;
+use crate::limits::responses::Charged;
 use crate::router::{ReadKey, Router};
 use crate::service::cluster::ClusterAdmin;
 use crate::service::tamperlock::{self, verifier_key};
@@ -123,8 +124,19 @@ pub(crate) async fn set_guard(
     status(&cluster.router)
 }
 
-/// Reads a key and returns it with the signatures of more validators than can be Byzantine.
+/// Reads a key and returns it with the signatures of more validators than can be Byzantine, once the response fits
+/// (BODY-2).
 pub(crate) async fn attest(
+    router: &Router,
+    caller: &Caller,
+    request: v1::AttestRequest,
+) -> Result<Charged<v1::Attestation>, ApiError> {
+    let read = |timeout_ms| read_attested(router, caller, v1::AttestRequest { timeout_ms, ..request.clone() });
+    let turn = router.turn(request.timeout_ms)?;
+    turn.read(read).await
+}
+
+async fn read_attested(
     router: &Router,
     caller: &Caller,
     request: v1::AttestRequest,
@@ -164,4 +176,54 @@ pub(crate) async fn attest(
         version: item.version,
         ..absent
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::router::tests::TestNode;
+    use mareedb_config::Config;
+    use mareedb_ipc::wire::Revision;
+    use mareedb_ipc::wire::bft::Attested;
+    use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
+    use mareedb_ipc::wire::stable::command::Item;
+
+    const VALUE_BYTES: usize = 20_000;
+
+    fn response_to(request: &ToConsensus) -> FromConsensus {
+        let ToConsensus::Attest { call, key, .. } = request else { panic!("{request:?}") };
+        let item = Item {
+            key: key.clone(),
+            value: vec![b'v'; VALUE_BYTES].into(),
+            create_revision: Revision(1),
+            mod_revision: Revision(1),
+            version: 1,
+            expiry: None,
+            by: String::new(),
+        };
+        FromConsensus::Attested {
+            call: *call,
+            result: Ok(Box::new(Attested { item: Some(item), signers: Vec::new() })),
+        }
+    }
+
+    #[tokio::test]
+    async fn body_2_an_attested_read_waits_for_the_memory_of_its_response() {
+        let mut config = Config::default();
+        config.cluster.bft_mode = true;
+        let mut node = TestNode::new(config);
+        node.set_leaders(1, 1);
+        let (router, budget) = (node.router.clone(), node.router.response_bytes.clone());
+        let request = v1::AttestRequest { key: "k".into(), nonce: "nonce".into(), timeout_ms: 60_000 };
+        let mut read =
+            Box::pin(async { attest(&router, Caller::internal(), request).await.map(|it| it.0.value.len()) });
+        assert!(budget.reserve(2 * budget.max(), usize::MAX));
+        let first = node.next_call(read.as_mut()).await;
+        node.consensus_sends(&response_to(&first));
+        assert!(futures::poll!(read.as_mut()).is_pending() && node.has_no_call());
+        budget.release(2 * budget.max());
+        let second = node.next_call(read.as_mut()).await;
+        node.consensus_sends(&response_to(&second));
+        assert_eq!(read.await.unwrap(), VALUE_BYTES);
+    }
 }

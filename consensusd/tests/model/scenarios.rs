@@ -124,7 +124,7 @@ fn follower_catches_up_from_a_snapshot_during_writes() {
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 
-/// A restarted consensusd rejects chunks until it has started its replicas. storaged still has the earlier chunks.
+/// LIVE-15: a restarted consensusd rejects chunks until it has started its replicas. storaged keeps the earlier chunks.
 #[test]
 fn live_15_a_snapshot_transfer_survives_a_restart_of_the_receiving_consensusd() {
     let (mut cluster, leader, follower) = cluster_with_offline_follower();

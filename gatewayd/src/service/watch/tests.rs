@@ -217,8 +217,10 @@ async fn a_watch_across_partitions_advances_although_each_close_is_slow() {
     });
     // The first partition has a change at revision 9, which the idle second one has to close.
     let advanced = node.serve_queries(advanced, |_, query| {
-        let LocalQueryKind::Changes(wanted) = &query.kind else { panic!("{query:?}") };
         let newest = if query.group.0 == 1 { Revision(9) } else { from };
+        let LocalQueryKind::Changes(wanted) = &query.kind else {
+            return Ok(LocalQueryResponse::Status(status_at(newest.0)));
+        };
         let kind = ChangeKind { is_deletion: true, is_expiry: false };
         let change = Change { revision: newest, key: "a".into(), kind, by: String::new(), item: None, previous: None };
         Ok(LocalQueryResponse::Changes(ChangesPage {

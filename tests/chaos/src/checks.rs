@@ -10,7 +10,7 @@ use mareedb_history::check::{Options, RevisionScope, all};
 use mareedb_history::{History, Report};
 use mareedb_testbed::http::json_u64;
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::path::PathBuf;
@@ -96,13 +96,18 @@ pub async fn await_writes(clients: &mut [Client], label: &str) -> Result<(), Fin
     Ok(())
 }
 
-/// Waits until all replicas have the same applied index. Replicas at the same index must have the same digest (DET-1).
+/// Waits until each group's replicas have had the same applied index. Replicas at the same index must have the same
+/// digest (DET-1).
+///
+/// The groups need not converge at the same time. One with a lease or with retained history logs the time every two
+/// seconds, and each node publishes its indexes at other moments, so among many groups some nearly always differ.
 ///
 /// # Errors
 /// Returns a finding if two digests differ, or if the applied indexes do not converge within [`HEAL_TIMEOUT`].
 pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> {
     let deadline = Instant::now() + HEAL_TIMEOUT;
     let mut known: BTreeMap<(u64, u64), (String, usize)> = BTreeMap::new();
+    let mut converged = BTreeSet::new();
     loop {
         let mut indexes: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         for at in 0..cluster.count() {
@@ -130,13 +135,16 @@ pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> 
                 }
             }
         }
-        let all_equal = |(group, indexes): (&u64, &Vec<u64>)| {
+        let all_equal = |group: &u64, indexes: &[u64]| {
             let is_spread = cluster.has_partitions && *group > 0;
             indexes.len() == if is_spread { partitions::REPLICAS } else { cluster.count() }
                 && indexes.iter().all(|index| *index == indexes[0])
         };
         let groups = if cluster.is_bft { 1 } else { 2 + usize::from(cluster.uses_etcd) };
-        if indexes.len() >= groups && indexes.iter().all(all_equal) {
+        let has_all_groups = indexes.len() >= groups;
+        converged.extend(indexes.iter().filter(|(group, indexes)| all_equal(group, indexes)).map(|(group, _)| *group));
+        indexes.retain(|group, _| !converged.contains(group));
+        if has_all_groups && indexes.is_empty() {
             return Ok(());
         }
         if Instant::now() > deadline {

@@ -3,8 +3,12 @@
 //! The first third of the series is a warm-up, and the last third is compared with the second. Flushes and compactions
 //! make most figures a sawtooth, whose mean and slope depend on where its teeth are cut. Its troughs and peaks do not,
 //! so the rule compares a low and a high quantile. A sawtooth passes if its period is at most a third of the series.
+//! A steady rise fails even if it is within the limits of that comparison.
 
 use serde::Serialize;
+
+/// The number of parts into which the series after the warm-up is divided to find a steady rise.
+const PARTS: usize = 8;
 
 /// How much a figure may rise.
 #[derive(Clone, Copy)]
@@ -39,13 +43,22 @@ pub(super) fn percentile(values: &[f64], percent: usize) -> f64 {
     sorted.get((sorted.len() * percent).div_ceil(100).saturating_sub(1)).copied().unwrap_or(0.0)
 }
 
+/// Returns whether each part has a higher minimum than the previous one, and the total rise exceeds `slack`.
+fn rises_steadily(values: &[f64], slack: f64) -> bool {
+    let parts = values.chunks_exact((values.len() / PARTS).max(1));
+    let minima: Vec<f64> = parts.map(|part| percentile(part, 0)).collect();
+    minima.is_sorted_by(|earlier, later| earlier < later)
+        && minima.first().zip(minima.last()).is_some_and(|(first, last)| last - first > slack)
+}
+
 impl Trend {
     pub(super) fn of(name: String, values: &[f64], rule: Rule) -> Trend {
         let third = values.len() / 3;
-        let (before, after) = values[values.len() - 2 * third..].split_at(third);
+        let judged = &values[values.len() - 2 * third..];
+        let (before, after) = judged.split_at(third);
         let [before, after] = [before, after].map(|part| [5, rule.high_percent].map(|it| percentile(part, it)));
         let is_within = |(before, after): (f64, f64)| after <= before * (1.0 + rule.share) + rule.slack;
-        let is_level = third > 0 && before.into_iter().zip(after).all(is_within);
+        let is_level = third > 0 && before.into_iter().zip(after).all(is_within) && !rises_steadily(judged, rule.slack);
         Trend { name, before, after, maximum: percentile(values, 100), is_level }
     }
 }
@@ -106,6 +119,12 @@ mod tests {
     fn latency_may_be_disturbed_but_must_not_grow() {
         assert!(is_level(LATENCY_MS, |minute| if (90.0..105.0).contains(&minute) { 200.0 } else { 10.0 }));
         assert!(!is_level(LATENCY_MS, |minute| 10.0 + minute * minute / 100.0));
+    }
+
+    #[test]
+    fn a_steady_rise_within_the_limits_is_not_level() {
+        assert!(!is_level(LATENCY_MS, |minute| 10.0 + minute / 4.0));
+        assert!(!is_level(MEMORY_MIB, |minute| 150.0 + minute / 20.0));
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Byzantine nodes for BFT mode. The last nodes misbehave in a way that the seed selects, while faults can hit any
 //! node. Clients use only the honest nodes.
 
-use crate::checks::Finding;
+use crate::checks::{Finding, await_writes};
+use crate::client::{Api, Client};
 use crate::cluster::TestCluster;
 use crate::fault::{Action, Fault};
 use serde_json::Value;
@@ -51,6 +52,13 @@ pub(crate) fn start(cluster: &TestCluster, seed: u64) -> std::io::Result<Option<
         std::fs::write(cluster.node(at).data.join(FILE), behaviour)?;
     }
     Ok(cluster.is_bft.then_some(behaviour))
+}
+
+/// Checks that each honest node acknowledges a write after the other faults have ended, while the Byzantine nodes still
+/// misbehave (LIVE-4).
+pub(crate) async fn check_progress(cluster: &TestCluster, label: &str) -> Result<(), Finding> {
+    let mut clients = Client::for_each_node(Api::Rest, cluster.targets()[..cluster.honest()].to_vec());
+    await_writes(&mut clients, label).await
 }
 
 /// Returns whether a status is degraded only because of the Byzantine nodes. Their misbehaviour is reported long after

@@ -26,6 +26,8 @@ use std::time::{Duration, Instant};
 const LOG_BYTES_MAX: u64 = 8 << 20;
 /// Number of rounds after which the retained keys of an earlier round are checked again.
 const RECHECK_AFTER: u64 = 10;
+/// A round needs this many acknowledged writes for each second of load, or 1 % of `--rate` if that is less.
+const MIN_WRITES_PER_S: u64 = 20;
 
 /// Command-line options of a campaign.
 #[derive(Debug, clap::Args)]
@@ -237,7 +239,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
             planted_fault: args.plant,
             keep_keys: session.retained.is_none(),
             restores: is_last,
-            min_writes: 0,
+            min_writes: args.load_s * u64::from(args.rate / 100).min(MIN_WRITES_PER_S),
         };
         let round = Box::pin(run(&session.cluster, &plan, &mut session.cursors)).await;
         let mut round = round.map_err(|reason| abort(&session.cluster, reason))?;

@@ -89,7 +89,7 @@ pub async fn await_writes(clients: &mut [Client], label: &str) -> Result<(), Fin
         let at = client.home();
         let request = Request::Put(format!("{label}/alive{at}"), "yes".into(), Condition::None);
         if let Err(failure) = client.send_home(&request, HEAL_TIMEOUT).await {
-            let reason = format!("node{} does not accept writes after the cluster was healed: {failure:?}", at + 1);
+            let reason = format!("node{} does not accept writes after the faults: {failure:?}", at + 1);
             return Err(Finding::new("LIVE-4", reason));
         }
     }
@@ -107,7 +107,7 @@ pub async fn await_writes(clients: &mut [Client], label: &str) -> Result<(), Fin
 pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> {
     let deadline = Instant::now() + HEAL_TIMEOUT;
     let mut known: BTreeMap<(u64, u64), (String, usize)> = BTreeMap::new();
-    let mut converged = BTreeSet::new();
+    let (mut converged, mut waiting) = (BTreeSet::new(), BTreeMap::new());
     loop {
         let mut indexes: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         for at in 0..cluster.count() {
@@ -143,12 +143,14 @@ pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> 
         let groups = if cluster.is_bft { 1 } else { 2 + usize::from(cluster.uses_etcd) };
         let has_all_groups = indexes.len() >= groups;
         converged.extend(indexes.iter().filter(|(group, indexes)| all_equal(group, indexes)).map(|(group, _)| *group));
-        indexes.retain(|group, _| !converged.contains(group));
-        if has_all_groups && indexes.is_empty() {
+        // A group must also converge if none of its nodes has responded this time.
+        waiting.extend(indexes);
+        waiting.retain(|group, _| !converged.contains(group));
+        if has_all_groups && waiting.is_empty() {
             return Ok(());
         }
         if Instant::now() > deadline {
-            let reason = format!("applied indexes did not converge: {indexes:?}");
+            let reason = format!("applied indexes did not converge: {waiting:?}");
             return Err(Finding::new("LIVE-4", reason));
         }
         tokio::time::sleep(Duration::from_millis(30)).await;

@@ -9,7 +9,7 @@ use std::time::Duration;
 pub(crate) const REPLICAS: usize = 3;
 /// Number of rounds before the cluster is replaced. Each round adds partitions, and they are never merged.
 pub(crate) const ROUNDS: u64 = 5;
-/// Number of groups for which a node reports digests. The other groups are compared by seals.
+/// Number of groups for which a node reports digests. The others are compared by the last round's seal.
 pub(crate) const DIGESTS_SHOWN: usize = 32;
 
 /// Returns the settings for the `[cluster]` section. Replicas are recreated elsewhere while a fault keeps their node

@@ -5,7 +5,7 @@ use crate::fault;
 use crate::gaps::InjectedFault;
 use crate::round::Plan;
 use crate::schedule::{Pattern, Schedule};
-use mareedb_history::Report;
+use mareedb_history::{History, Outcome, Report};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -44,7 +44,7 @@ pub struct RoundResult {
     pub faults: BTreeMap<String, u64>,
     /// Operations by outcome: `ok`, `failed`, `unknown`.
     pub ops: BTreeMap<String, u64>,
-    /// Number of operations that were checked.
+    /// Number of operations that started during the load and succeeded. The checkers have validated their responses.
     pub checked: u64,
     /// Number of other items by kind, such as `events`, `backups` and `restores`. See docs/internals/chaos.md.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -98,9 +98,17 @@ impl RoundResult {
         self.gaps_ms.entry(kind.to_owned()).or_default().push(gap_ms);
     }
 
-    /// Counts an operation with this outcome.
-    pub fn count_operation(&mut self, outcome: &str) {
-        *self.ops.entry(outcome.to_owned()).or_insert(0) += 1;
+    /// Counts the operations of a round whose load was planned to end at `load_end_ns` on the history's clock.
+    pub fn count_operations(&mut self, history: &History, load_end_ns: u64) {
+        for operation in history.operations() {
+            let outcome = match operation.outcome {
+                Outcome::Ok(_) => "ok",
+                Outcome::Failed(_) => "failed",
+                Outcome::Unknown(_) => "unknown",
+            };
+            *self.ops.entry(outcome.to_owned()).or_insert(0) += 1;
+            self.checked += u64::from(matches!(operation.outcome, Outcome::Ok(_)) && operation.start_ns < load_end_ns);
+        }
     }
 
     /// Counts a daemon exit.
@@ -110,8 +118,6 @@ impl RoundResult {
 
     /// Adds the results of the checks.
     pub fn add_reports(&mut self, reports: &[Report], heal_ms: u64) {
-        // Summing the reports would overcount, because several checkers can check the same operation.
-        self.checked = self.ops.values().sum();
         self.undecided = reports.iter().map(|report| report.undecided_total).sum();
         self.heal_ms = heal_ms;
     }
@@ -239,6 +245,7 @@ pub fn summary(lines: &[RoundResult]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use mareedb_history::{Call, Operation, Response};
 
     fn line(seed: u64, gaps: &[u64], violations: &[&str]) -> RoundResult {
         RoundResult {
@@ -273,6 +280,23 @@ mod tests {
         assert_eq!(read(&path).unwrap(), lines);
         std::fs::write(&path, "{}\n").unwrap();
         assert!(read(&path).unwrap_err().contains("line 1"));
+    }
+
+    #[test]
+    fn only_successful_operations_during_the_load_count_as_checked() {
+        let put = |(process, (start_ns, outcome))| Operation {
+            process,
+            node: "node1".into(),
+            start_ns,
+            end_ns: Some(start_ns + 1),
+            call: Call::Put { key: "k".into(), value: process.to_string() },
+            outcome,
+        };
+        let ok = || Outcome::Ok(Response::Written { revision: None });
+        let puts = [(1, ok()), (2, Outcome::Failed(String::new())), (3, Outcome::Unknown(String::new())), (10, ok())];
+        let mut result = RoundResult::default();
+        result.count_operations(&History::new((0..).zip(puts).map(put).collect()).unwrap(), 10);
+        assert_eq!((result.checked, result.ops.values().sum::<u64>()), (1, 4));
     }
 
     #[test]

@@ -12,10 +12,10 @@ use crate::programs::{Checked, Programs};
 use crate::results::RoundResult;
 use crate::schedule::Schedule;
 use crate::workload::{DEFAULT_CLIENTS, PlantedFault, Workload, open_bank, read_all, run_client};
-use crate::{bulk, byzantine};
+use crate::{bulk, byzantine, past_reads, seals};
 use futures::future::join_all;
 use mareedb_history::Random;
-use mareedb_history::{Consistency, History, Outcome, Recorder};
+use mareedb_history::{Consistency, History, Recorder};
 use mareedb_testbed::release::Release;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +44,8 @@ pub struct Plan {
     pub planted_fault: PlantedFault,
     /// Whether the keys are retained, to be checked again after later rounds.
     pub keep_keys: bool,
-    /// Whether a backup is restored into a new cluster. A filled cluster takes backups only in such a round.
+    /// Whether a backup is restored into a new cluster, and a seal compares all replicas. A filled cluster takes
+    /// backups only in such a round.
     pub restores: bool,
 }
 
@@ -131,6 +132,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     }
     let acks = Arc::new(AckLog::new(cluster.honest()));
     *cluster.load_ends_at.lock() = acks.started() + plan.load;
+    let load_end_ns = recorder.now_ns().saturating_add(load_ms.saturating_mul(1_000_000));
     let targets = Arc::new(cluster.targets()[..cluster.honest()].to_vec());
     let root = Random::new(plan.seed);
     let new_client = |number: usize| {
@@ -186,13 +188,18 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     if let Some(programs) = &mut programs {
         programs.stop().await;
     }
+    let mut findings = Vec::new();
+    if byzantine_behaviour.is_some() {
+        findings.extend(byzantine::check_progress(cluster, &label).await.err());
+    }
     cluster.heal();
     for client in clients_running {
         client.await.map_err(|error| error.to_string())?;
     }
-    let mut findings = Vec::new();
     let mut retained = None;
     let mut checked = Checked::default();
+    let tamperings = injected_faults.iter().filter(|fault| matches!(fault.kind, "odd-outcome" | "tree-edited"));
+    let tampered_at = tamperings.map(|fault| acks.started() + Duration::from_millis(fault.started_ms)).min();
     let healed = checks::await_recovery(cluster, &label).await;
     if healed.is_ok() {
         let api = cluster.api();
@@ -204,11 +211,8 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         });
         let unread = join_all(reads).await.into_iter().filter_map(Result::err);
         findings.extend(unread.map(|it| Finding::new("LIVE-4", format!("cannot read after healing: {it}"))));
-        let tamperings = injected_faults.iter().filter(|fault| matches!(fault.kind, "odd-outcome" | "tree-edited"));
-        let tampered_at = tamperings.map(|fault| acks.started() + Duration::from_millis(fault.started_ms)).min();
         if let Some(programs) = programs {
             checked = Box::pin(programs.check(cluster, tampered_at)).await;
-            findings.append(&mut checked.findings);
         }
         findings.extend(heads.check(cluster).await.err());
         findings.extend(checks::check_leaders(cluster).await);
@@ -221,7 +225,17 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
             Ok(keys) => checked.counts.extend([("initial-keys".to_owned(), keys)]),
             Err(finding) => findings.push(finding),
         }
+        // BFT mode has one group, whose digests were compared. An upgrade from the first release has no chains yet.
+        if plan.restores && !cluster.is_bft && !old_release.is_some_and(Release::is_first) {
+            match seals::check(cluster).await {
+                Ok(groups) => checked.counts.extend([("sealed-groups".to_owned(), groups)]),
+                Err(finding) => findings.push(finding),
+            }
+        }
+    } else if let Some(programs) = programs {
+        checked = programs.check_observations(cluster, tampered_at).await;
     }
+    findings.append(&mut checked.findings);
     let heal_ms = match healed {
         Ok(elapsed) => u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
         Err(finding) => {
@@ -247,6 +261,10 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     });
     let (reports, history) = checking.await.map_err(|error| error.to_string())?;
     findings.extend(checks::violations(&reports));
+    // In BFT mode, a snapshot has no history.
+    if !cluster.is_bft {
+        findings.extend(past_reads::check(&history));
+    }
 
     let mut line = RoundResult::new(plan, cluster.count(), &schedule, &injected_faults);
     line.features = cluster.feature_names();
@@ -259,13 +277,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     for (_, daemon, code) in daemon_exits {
         line.count_exit(&daemon, code);
     }
-    for operation in history.operations() {
-        line.count_operation(match &operation.outcome {
-            Outcome::Ok(_) => "ok",
-            Outcome::Failed(_) => "failed",
-            Outcome::Unknown(_) => "unknown",
-        });
-    }
+    line.count_operations(&history, load_end_ns);
     line.programs = checked.counts;
     if findings.is_empty() && !plan.keep_keys {
         delete_keys(new_client(clients), &label).await;

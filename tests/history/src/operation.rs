@@ -15,7 +15,7 @@ use std::fmt;
 pub struct Operation {
     /// The client's number. A client sends one request at a time, so the operations of a process never overlap.
     pub process: u64,
-    /// Name of the node to which the request was sent first.
+    /// Name of the node to which the request was sent. After retries, it may be any of them.
     pub node: String,
     /// The time at which the request was sent, in ns on the history's clock.
     pub start_ns: u64,

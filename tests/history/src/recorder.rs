@@ -156,6 +156,13 @@ impl Pending {
         }
     }
 
+    /// Records that the request was sent to another node than the one given at its start.
+    pub fn set_node(&mut self, node: &str) {
+        if let Some(operation) = &mut self.operation {
+            node.clone_into(&mut operation.node);
+        }
+    }
+
     /// Returns the call that will be recorded.
     pub fn call(&self) -> Option<&Call> {
         self.operation.as_ref().map(|operation| &operation.call)

@@ -144,6 +144,14 @@ impl Failure {
         let text = code.as_str().to_owned();
         match code {
             ErrorCode::OutcomeUnknown => Failure::Unknown(text),
+            // All requests are valid and permitted, so no fault explains these codes.
+            ErrorCode::BadRequest
+            | ErrorCode::KeyTooLarge
+            | ErrorCode::ValueTooLarge
+            | ErrorCode::IdempotencyKeyReused
+            | ErrorCode::Forbidden
+            | ErrorCode::Unauthenticated
+            | ErrorCode::PermissionDenied => Failure::Malformed(text),
             _ => Failure::NoEffect(text),
         }
     }
@@ -257,6 +265,11 @@ impl Client {
         self.home
     }
 
+    /// Returns the index of the node that received the last attempt.
+    pub(crate) fn last_node(&self) -> usize {
+        self.at
+    }
+
     /// Returns the API that the client uses.
     pub fn api(&self) -> Api {
         self.api
@@ -339,6 +352,7 @@ impl Client {
 
     /// Starts a put on the home node and aborts the upload.
     pub async fn put_truncated(&mut self, key: &str, value: &str) {
+        self.connect_to(self.home);
         let home = self.targets[self.home];
         truncated::put(self.api, home, key, value, &mut self.random).await;
     }
@@ -413,6 +427,12 @@ impl Connection {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_error_that_no_fault_explains_is_a_violation() {
+        assert!(matches!(Failure::of(ErrorCode::PermissionDenied), Failure::Malformed(_)));
+        assert!(matches!(Failure::of(ErrorCode::NoQuorum), Failure::NoEffect(_)));
+    }
 
     #[test]
     fn a_roaming_client_returns_once_its_home_node_acknowledges_a_write() {

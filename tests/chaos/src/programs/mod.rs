@@ -13,7 +13,7 @@ mod restore;
 mod totals;
 mod verdict;
 
-pub(crate) use compactions::INSTALLED;
+pub(crate) use compactions::{INSTALLED, TOLERANCE};
 
 use crate::checks::{Finding, HEAL_TIMEOUT};
 use crate::cluster::TestCluster;
@@ -117,7 +117,10 @@ impl Programs {
         timeout(HEAL_TIMEOUT, listing)
             .await
             .map_err(|_| {
-                Finding::new("LIVE-4", "keys did not expire, or watches stalled, after the cluster was healed")
+                let seen = self.shared.seen();
+                let watches: Vec<_> = seen.watches.iter().map(|(number, watch)| (number, watch.progress())).collect();
+                let state = format!("the watches are at {watches:?}, and the last error was {:?}", seen.errors.back());
+                Finding::new("LIVE-4", format!("keys did not expire, or watches stalled, after healing: {state}"))
             })?
             .map_err(|error| Finding::new("LIVE-4", format!("cannot list keys after the cluster was healed: {error}")))
     }
@@ -157,7 +160,7 @@ impl Programs {
         shut_down(&self.shared, &mut self.tasks.watching).await;
         let final_backups = u64::from(settled.is_ok() && self.backup_client.is_some());
         let restored = if self.restores && settled.is_ok() { Some(self.check_restore(cluster).await) } else { None };
-        let mut checked = verdict::check(&self.shared, &Causes::collect(cluster, &self.shared, tampered_at));
+        let mut checked = self.check_observations(cluster, tampered_at).await;
         checked.findings.extend(settled.err());
         let restored_keys = restored.and_then(|result| result.map_err(|finding| checked.findings.push(finding)).ok());
         let own = [
@@ -167,6 +170,12 @@ impl Programs {
         ];
         checked.counts.extend(own.map(|(kind, count)| (kind.to_owned(), count)));
         checked
+    }
+
+    /// Stops the watches and checks what the programs have observed. The cluster need not have recovered.
+    pub async fn check_observations(mut self, cluster: &TestCluster, tampered_at: Option<Instant>) -> Checked {
+        shut_down(&self.shared, &mut self.tasks.watching).await;
+        verdict::check(&self.shared, &Causes::collect(cluster, &self.shared, tampered_at))
     }
 }
 

@@ -88,6 +88,7 @@ fn to_change(change: v1::Change) -> events::Change {
 
 /// Records a finding unless a fault can explain the error.
 pub(super) fn record_error(shared: &Shared, context: &str, error: &Error) {
+    shared.record_retry(context, error);
     // Leases expire, and a full disk rejects puts while another node is offline.
     let expected = [ErrorCode::NotFound, ErrorCode::QuotaExceeded];
     if !error.is_temporary() && error.code().is_none_or(|code| !expected.contains(&code)) {
@@ -173,7 +174,10 @@ async fn follow(shared: &Shared, client: &Client, number: usize, (mut watch, ope
         let (revision, changes) = match watch.next().await {
             Ok(Event::Changes { revision, changes }) => (revision, changes),
             Ok(Event::Progress(revision)) => (revision, Vec::new()),
-            Ok(Event::Interrupted(_)) => continue,
+            Ok(Event::Interrupted(error)) => {
+                shared.record_retry(&format!("watch {number} was interrupted"), &error);
+                continue;
+            }
             Err(error) => {
                 record_compaction(shared, client, number, opened_ns, watch.revision(), &error);
                 return error;

@@ -3,10 +3,12 @@
 use super::compactions::Compaction;
 use crate::checks::Finding;
 use mareedb_history::check::{events, locks};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
+
+const ERRORS_MAX: usize = 2000;
 
 /// Maps each key to the revision of its last write and its value.
 pub(super) type Contents = BTreeMap<Vec<u8>, (u64, Vec<u8>)>;
@@ -29,7 +31,7 @@ pub(super) struct Observations {
     pub watches: BTreeMap<usize, events::Watch>,
     /// The watches that have terminated. Their events are still checked.
     ended_watches: Vec<events::Watch>,
-    /// The time and description of each cancellation of an etcd watch by a node.
+    /// The time and description of each etcd watch that a node has cancelled as compacted.
     pub cancellations: Vec<(u64, String)>,
     pub compactions: Vec<Compaction>,
     /// The start time and revision of each native put with a TTL.
@@ -44,6 +46,8 @@ pub(super) struct Observations {
     pub backup_errors: Vec<String>,
     /// The errors after which a watch was requested again before the faults started.
     pub open_errors: Vec<String>,
+    /// The latest errors after which a program has continued.
+    pub errors: VecDeque<String>,
     pub findings: Vec<Finding>,
 }
 
@@ -127,6 +131,15 @@ impl Shared {
         if let Some(not_before_ns) = seen.earliest_expiry_ns.remove(key) {
             seen.expirations.push(locks::Expiry { key: key.escape_ascii().to_string(), not_before_ns, seen_ns });
         }
+    }
+
+    /// Records an error after which a program continues, as evidence for a later violation.
+    pub fn record_retry(&self, context: &str, error: &dyn std::fmt::Display) {
+        let errors = &mut self.seen().errors;
+        if errors.len() == ERRORS_MAX {
+            errors.pop_front();
+        }
+        errors.push_back(format!("after {:.1?}: {context}: {error}", self.started.elapsed()));
     }
 
     /// Records a write that all watches of its key must receive.

@@ -36,11 +36,11 @@ pub(super) fn check(shared: &Shared, causes: &Causes) -> Checked {
         ("backups", backups),
         ("failed-backups", seen.backup_errors.len() as u64),
         ("retried-watches", seen.open_errors.len() as u64),
-        ("compacted-watches", seen.compactions.len() as u64),
+        ("compacted-watches", (seen.compactions.len() + seen.cancellations.len()) as u64),
         ("watched-transfers", transfers),
     ];
     let counts = checked.chain(own.map(|(kind, count)| (kind.to_owned(), count))).collect();
-    let errors = seen.open_errors.into_iter().chain(seen.backup_errors);
+    let errors = seen.open_errors.into_iter().chain(seen.backup_errors).chain(seen.errors);
     let responses = seen.compactions.iter().map(|it| format!("{it:?}")).chain(errors).collect();
     Checked { findings, counts, responses }
 }

@@ -344,7 +344,8 @@ impl Worker {
     }
 
     /// Records the outcome of an operation. Returns whether it succeeded.
-    fn finish(&self, pending: Pending, result: Result<Response, Failure>) -> bool {
+    fn finish(&self, mut pending: Pending, result: Result<Response, Failure>) -> bool {
+        pending.set_node(&self.workload.names[self.client.last_node()]);
         let succeeded = result.is_ok();
         pending.finish(match result {
             Ok(response) => Outcome::Ok(response),

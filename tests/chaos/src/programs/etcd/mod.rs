@@ -70,6 +70,7 @@ impl Client {
 
     /// Switches to the next node, and records a finding unless a fault can explain the error.
     fn fail_over(&mut self, context: &str, status: &Status) {
+        self.shared.record_retry(&format!("{context} on {}", self.addrs[0]), status);
         if let Some(Failure::Malformed(reason)) = classify(status) {
             self.shared.seen().findings.push(Finding::new("ANSWER", format!("{context}: {reason}")));
         }

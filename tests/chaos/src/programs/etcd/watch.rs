@@ -3,6 +3,7 @@
 //! One covers all keys. The other covers only the programs' keys, so it depends on progress notifications.
 
 use super::Client;
+use crate::checks::Finding;
 use crate::client::etcd::revision_of;
 use crate::programs::{STEP_INTERVAL, TIMEOUT};
 use futures::{StreamExt, stream};
@@ -44,25 +45,40 @@ impl Watcher {
     /// Registers the watches of the stream with this index. They cover the changes after revision `from`.
     pub(super) fn new(client: Client, index: usize, from: u64) -> Watcher {
         // The id 0 would ask the node to choose one.
-        let numbers = [2 * index + 1, 2 * index + 2];
-        client.shared.add_watch(numbers[0], &[String::new()], from);
-        client.shared.add_watch(numbers[1], &client.shared.prefixes[1..], from);
-        Watcher { client, numbers }
+        let watcher = Watcher { client, numbers: [2 * index + 1, 2 * index + 2] };
+        watcher.register(from);
+        watcher
+    }
+
+    fn register(&self, from: u64) {
+        let shared = &self.client.shared;
+        shared.add_watch(self.numbers[0], &[String::new()], from);
+        shared.add_watch(self.numbers[1], &shared.prefixes[1..], from);
     }
 
     pub(super) async fn run(mut self) {
-        let cancellation = loop {
+        loop {
             match self.follow().await {
-                Ok(cancellation) => break cancellation,
+                Ok(cancellation) => self.replace(&cancellation).await,
                 Err(status) => self.client.fail_over("watch failed", &status),
             }
             sleep(STEP_INTERVAL).await;
-        };
-        let (at_ns, evidence) = (self.client.shared.now_ns(), format!("a node cancelled a watch: {cancellation:?}"));
-        self.client.shared.seen().cancellations.push((at_ns, evidence));
-        for number in self.numbers {
-            self.client.shared.end_watch(number);
         }
+    }
+
+    /// Records a cancellation, and starts new watches at the current revision. A corrupt replica explains only a
+    /// compaction (WATCH-6).
+    async fn replace(&mut self, cancellation: &pb::WatchResponse) {
+        let shared = self.client.shared.clone();
+        let evidence = format!("a node cancelled a watch: {cancellation:?}");
+        if cancellation.compact_revision > 0 {
+            let at_ns = shared.now_ns();
+            shared.seen().cancellations.push((at_ns, evidence));
+        } else {
+            shared.seen().findings.push(Finding::new("ETCD-3", evidence));
+        }
+        let (revision, _) = self.client.list(&shared.prefixes[1]).await;
+        self.register(revision);
     }
 
     fn resume_request(&self, number: usize) -> RequestUnion {

@@ -5,10 +5,10 @@ use crate::cluster::files::save_nodes;
 use crate::cluster::{BackgroundTasks, Setup, TestCluster};
 use crate::contents::RetainedKeys;
 use crate::fault::parse_list;
-use crate::partitions;
 use crate::results::{RoundResult, append, read};
 use crate::round::{Plan, Round, recheck_retained, run};
 use crate::workload::PlantedFault;
+use crate::{partitions, stopped_nodes};
 use clap::ValueEnum;
 use mareedb_history::Random;
 use mareedb_history::json;
@@ -253,16 +253,18 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         if let Some(retained) = round.retained.take() {
             session.retained = Some((retained, 0));
         }
+        if round.findings.is_empty() && is_last {
+            session.cluster.stop()?;
+            round.add_finding(tokio::task::block_in_place(|| stopped_nodes::verify(&session.cluster)).err());
+        }
         record(&mut round.line)?;
         println!("{}", summary_line(&round));
         if args.keep {
             save(&round, &dir.join(format!("kept-{seed}"))).map_err(to_text)?;
         }
-        if round.findings.is_empty() && is_last {
-            session.cluster.stop()?;
-        } else if round.findings.is_empty() {
+        if round.findings.is_empty() {
             session.cursors.truncate_large(&session.cluster, LOG_BYTES_MAX);
-            running = Some(session);
+            running = (!is_last).then_some(session);
         } else {
             let saved = failure_dir(seed);
             save(&round, &saved).map_err(to_text)?;

@@ -30,4 +30,5 @@ pub mod results;
 pub mod round;
 pub mod schedule;
 mod seals;
+mod stopped_nodes;
 pub mod workload;

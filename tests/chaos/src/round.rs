@@ -111,7 +111,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         plan.clients,
         plan.planted_fault,
         cluster.has_partitions,
-        !old_release.is_some_and(Release::is_first),
+        old_release.is_some_and(Release::is_first),
     );
     if cluster.has_partitions && old_release.is_none_or(Release::has_partitions_and_etcd) {
         // Transactions cannot cross a boundary until an upgrade is finalized.

@@ -106,7 +106,7 @@ pub struct TestCluster {
     /// The name and log file of the spare node.
     spare_log: Option<(String, PathBuf)>,
     spare_data: Option<PathBuf>,
-    setup: Setup,
+    pub(crate) setup: Setup,
     is_upgraded: AtomicBool,
     slots: Vec<NodeSlot>,
     leader: AtomicUsize,

@@ -59,8 +59,9 @@ pub struct Workload {
     /// Whether the cluster has partitions. If so, one bank is used for the whole round and one set is long-lived, so
     /// that both span a partition boundary for a long time.
     has_partitions: bool,
-    /// Whether clients abort some uploads. Release 0.1.0 can apply such a put, which violates BODY-1.
-    truncates_uploads: bool,
+    /// Whether some nodes run release 0.1.0. It has no staleness bounds, and can apply a put whose upload was aborted,
+    /// which violates BODY-1.
+    has_first_release: bool,
     planted: PlantedFault,
     lost: Mutex<Option<LostWrite>>,
 }
@@ -96,7 +97,7 @@ impl Workload {
         clients: u8,
         planted: PlantedFault,
         has_partitions: bool,
-        truncates_uploads: bool,
+        has_first_release: bool,
     ) -> Arc<Workload> {
         Arc::new(Workload {
             label,
@@ -108,7 +109,7 @@ impl Workload {
             banks: Mutex::default(),
             objects: Mutex::default(),
             has_partitions,
-            truncates_uploads,
+            has_first_release,
             planted,
             lost: Mutex::default(),
         })
@@ -319,9 +320,9 @@ impl Worker {
     }
 
     /// Picks a staleness bound (LIN-4). A longer bound would test nothing, because objects get new names before it
-    /// elapses. The etcd API has no bounds, so its clients read linearizably instead.
+    /// elapses. Where there are no bounds, as in the etcd API, the clients read linearizably instead.
     fn pick_staleness(&mut self) -> Consistency {
-        if self.client.api() == Api::Etcd {
+        if self.client.api() == Api::Etcd || self.workload.has_first_release {
             return Consistency::Linearizable;
         }
         Consistency::MaxStalenessMs(self.random.between((1, 1000)))

@@ -5,6 +5,7 @@ use super::{Member, majority};
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::stable::tamperlock::{Difference, SealMark};
 use mareedb_ipc::wire::tamperlock::Mismatch;
+use mareedb_planted::planted;
 
 /// Returns the roots that the serving replicas reported for a seal. Their signatures were verified on receipt.
 fn ballots(members: &[Member], seal: SealMark) -> Vec<Ballot> {
@@ -34,16 +35,20 @@ pub fn mismatch(members: &[Member], seal: SealMark) -> Option<Mismatch> {
 }
 
 /// TL-3: whether a seal confirms a replica's state. It does if a majority of witnesses has the same root, or if every
-/// voter has it, in which case no correct replica can differ.
+/// replica has it, in which case no correct one can differ. That includes the non-voters outside quarantine, because a
+/// smaller cluster has fewer voters, and the last correct replica may have lost its vote.
 pub fn is_confirmed(members: &[Member], seal: SealMark, node: NodeId) -> bool {
     let ballots = ballots(members, seal);
     let root_of = |node| Some(ballots.iter().find(|ballot| ballot.node == node)?.root);
     let Some(own) = root_of(node) else {
         return false;
     };
-    let mut voters = members.iter().filter(|member| member.is_voter);
+    let may_be_correct = |member: &&Member| {
+        planted!(NonVotersIgnored => return member.is_voter);
+        member.is_voter || member.report.as_ref().is_none_or(|report| report.is_serving())
+    };
     vote::majority_root(&ballots, majority(members)) == Some(own)
-        || voters.all(|voter| root_of(voter.node) == Some(own))
+        || members.iter().filter(may_be_correct).all(|member| root_of(member.node) == Some(own))
 }
 
 /// TL-3: whether a new replica must wait for a seal before it votes. Otherwise two moves could leave only copies of a
@@ -220,6 +225,23 @@ mod tests {
         assert!(is_confirmed(&members, SEAL, NodeId(2)));
         change(&mut members, 2, |it| it.seal = Some(signed(SEAL.size, 9)));
         assert!(!is_confirmed(&members, SEAL, NodeId(2)));
+    }
+
+    /// TL-3: nodes 1 to 3 have copies of one corrupt replica, and node 4 lost its vote when a fifth node was removed.
+    #[test]
+    fn voters_do_not_confirm_each_other_against_a_non_voter() {
+        let mut members = members(4);
+        members[3].is_voter = false;
+        for node in 1..=3 {
+            change(&mut members, node, |it| it.integrity.is_unconfirmed = true);
+        }
+        assert!(is_confirmed(&members, SEAL, NodeId(1)));
+        change(&mut members, 4, |it| it.seal = Some(signed(SEAL.size, 9)));
+        assert!(!is_confirmed(&members, SEAL, NodeId(1)));
+        change(&mut members, 4, |it| outvoted(it, 0));
+        assert!(is_confirmed(&members, SEAL, NodeId(1)), "a quarantined replica may be waiting for a source");
+        members[3].report = None;
+        assert!(!is_confirmed(&members, SEAL, NodeId(1)), "the replica that is down may be the correct one");
     }
 
     #[test]

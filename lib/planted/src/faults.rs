@@ -86,6 +86,8 @@ faults! {
     QuarantineServes,
     /// A replica whose state came from another replica counts as a witness before a seal has confirmed it (TL-3).
     CopiesOutvote,
+    /// Copied states confirm each other although a non-voter differs (TL-3).
+    NonVotersIgnored,
     /// A validator starts without its journal and signs the same height again (BFT-1).
     JournalForgotten,
     /// A vote is sent before it is durable in the journal (BFT-2).

@@ -69,7 +69,7 @@ pub fn symptoms(fault: Fault) -> &'static [&'static str] {
         // A historical read returns nothing, or an older version.
         Fault::HistoryEarly => &["LIN-2", "LIN-3"],
         Fault::QuarantineServes => &["TL-4"],
-        Fault::CopiesOutvote => &["differs from the majority"],
+        Fault::CopiesOutvote | Fault::NonVotersIgnored => &["differs from the majority"],
         // Peers report the forgotten vote to the node, unless it signs a conflicting vote first.
         Fault::JournalForgotten | Fault::SentBeforeDurable => &["BFT-1", "BFT-2"],
         Fault::NotAsked => &["BFT-3"],
@@ -166,7 +166,7 @@ pub fn can_detect(fault: Fault, plan: &Plan) -> bool {
         Fault::CopyCounts | Fault::StrangersRefused | Fault::JointStays | Fault::JoinerBegins | Fault::LevelAssumed => {
             plan.spares > 0
         }
-        Fault::QuarantineServes | Fault::CopiesOutvote => plan.honest.is_some(),
+        Fault::QuarantineServes | Fault::CopiesOutvote | Fault::NonVotersIgnored => plan.honest.is_some(),
         Fault::DropsUnconfirmed
         | Fault::SleepsUnconfirmed
         | Fault::PreviousReportCounts

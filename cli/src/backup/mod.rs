@@ -182,6 +182,8 @@ fn summary_text(label: &str, path: &Path, Summary { moment, counts, resumed_at }
     });
     let contents = match partitions_and_users(moment) {
         (1, 0) => String::new(),
+        // Backups of 0.3.0 do not record partitions, so their source may have had several.
+        (1, users) => format!("\nthe backup has {}", counted(users, "user")),
         (partitions, users) => {
             format!("\nthe backup has {} and {}", counted(partitions, "partition"), counted(users, "user"))
         }

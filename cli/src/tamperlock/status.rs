@@ -82,7 +82,9 @@ fn row(replica: &v1::ChainCopy) -> Vec<String> {
 fn details(chain: &v1::Chain) -> Vec<String> {
     let mut lines = vec![match &chain.seal {
         Some(seal) => {
-            format!("Last seal: {}, {} of {} nodes agree", time(seal.at_unix_ms), seal.agreeing, chain.nodes.len())
+            let (at, agreeing, nodes) = (time(seal.at_unix_ms), seal.agreeing, chain.nodes.len());
+            let progress = if chain.nodes.iter().any(|it| it.is_sealing) { " so far" } else { "" };
+            format!("Last seal: {at}, {agreeing} of {nodes} nodes agree{progress}")
         }
         None => "Last seal: none known to this node".into(),
     }];

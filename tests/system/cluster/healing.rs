@@ -3,8 +3,8 @@
 
 use crate::partitions::client_at;
 use crate::support::{
-    TIMEOUT, TestCluster, await_json, await_status, cli_at, code_and_text, healthy_three, is_degraded_by,
-    kill_and_await_daemons, light_load, metric, poll_until, put_ok, run_ok, stop, stop_and_verify,
+    TIMEOUT, TestCluster, await_json, await_status, cli_at, healthy_three, is_degraded_by, kill_and_await_daemons,
+    light_load, metric, poll_until, put_ok, run_ok, stop, stop_and_verify, verify,
 };
 use http::Method;
 use mareedb_ipc::wire::stable::command::Rules;
@@ -185,12 +185,6 @@ async fn post(node: &Node, path: &str) {
     let response = client.request(Method::POST, path, &[], bytes::Bytes::new(), TIMEOUT);
     let response = response.await.unwrap();
     assert_eq!(response.status, 200, "{response:?}");
-}
-
-/// Runs `--verify` on a node's data directory, and returns the exit code and the output.
-fn verify(node: &Node) -> (i32, String) {
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_maree-db-server"));
-    code_and_text(command.arg("--verify").arg("--config").arg(&node.config).output().unwrap())
 }
 
 /// Opens the state of a stopped node.

@@ -7,7 +7,7 @@ use crate::cluster::members::{await_members, form_cluster, restart_empty, with_s
 use crate::support::releases::{released_server, this_server};
 use crate::support::{
     TIMEOUT, TestCluster, await_healthy, await_json, await_one_leader, cli_path, healthy, healthy_three,
-    plain_test_cluster_of, poll_until, put_file, recover, run, run_ok, stop,
+    plain_test_cluster_of, poll_until, put_file, recover, run, run_ok, stop, stop_and_verify_data,
 };
 use mareedb_api::etcd as pb;
 use mareedb_client::Credentials;
@@ -16,7 +16,6 @@ use mareedb_testbed::cluster::{DAEMONS, Node};
 use mareedb_testbed::tls::Authority;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use std::process::Command;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tonic::Code;
@@ -118,9 +117,7 @@ async fn the_group_follows_the_leader_and_outlives_a_split_and_a_recovery() {
     check_recovery(&mut testbed, 3).await;
     let survivor = &mut testbed.cluster.nodes[0];
     assert_eq!(run_ok(survivor, &["partition", "split", "m"]), "Partition 3 begins at m.\n");
-    stop(survivor);
-    let verified = Command::new(this_server()).arg("--verify").arg("--config").arg(&survivor.config).output().unwrap();
-    assert!(verified.status.success(), "{verified:?}");
+    stop_and_verify_data(survivor);
 }
 
 /// Calls Status, AuthStatus and LeaseLeases, none of which reads a key. Returns the status.

@@ -3,7 +3,9 @@
 use super::backup::{LEASE, assert_continues, contents, fill, native_client};
 use super::{EtcdClient, await_etcd, bytes, etcd_cluster, pb, serving_etcd};
 use crate::support::real_etcd::{RealEtcd, run_tool};
-use crate::support::{await_healthy, cli_path, code_and_text, healthy, poll_until, run, run_ok, stop, test_cluster};
+use crate::support::{
+    await_healthy, cli_path, code_and_text, healthy, poll_until, run, run_ok, stop, stop_and_verify_data, test_cluster,
+};
 use mareedb_client::v1::{self, backup_record, restore_request::Target};
 use mareedb_client::{ErrorCode, prefix};
 use mareedb_testbed::cluster::Node;
@@ -85,6 +87,7 @@ async fn a_backup_is_restored_before_the_etcd_port_serves_and_again_to_roll_back
     run(node, &["get", "extra", "--revision", &native_before.to_string()], 1);
     run_ok(node, &["put", "extra", "again"]);
     assert!(db.get("extra").await.unwrap().unwrap().mod_revision > native_before);
+    stop_and_verify_data(&mut new.cluster.nodes[1]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

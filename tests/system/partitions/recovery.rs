@@ -1,10 +1,11 @@
 //! Tests restart and single-node recovery after all nodes are killed during partition splits.
 
 use super::{are_stable, await_partitions, client_at};
-use crate::support::{TestCluster, healthy, healthy_three, recover, run_ok, run_recover, stop, test_cluster};
+use crate::support::{
+    TestCluster, healthy, healthy_three, recover, run_ok, run_recover, stop_and_verify_data, test_cluster,
+};
 use mareedb_client::prefix;
 use mareedb_testbed::cluster::Node;
-use std::process::Command;
 
 const KEYS: usize = 40;
 
@@ -82,8 +83,5 @@ async fn a_data_directory_with_writes_across_partitions_passes_verification() {
         client.put(key(KEYS - 1 - number), "1").await.unwrap();
         assert_eq!(client.count(prefix("k/")).await.unwrap(), 2 * number as u64 + 2);
     }
-    stop(node);
-    let mut verify = Command::new(env!("CARGO_BIN_EXE_maree-db-server"));
-    let verified = verify.arg("--verify").arg("--config").arg(&node.config).output().unwrap();
-    assert!(verified.status.success(), "{verified:?}");
+    stop_and_verify_data(node);
 }

@@ -3,14 +3,13 @@
 use super::{await_partitions, client_at};
 use crate::etcd::{EtcdClient, serving_etcd};
 use crate::support::{
-    TIMEOUT, await_healthy, code_and_text, healthy, kill_and_await_daemons, put_ok, recover, run_ok, stop, test_cluster,
+    TIMEOUT, await_healthy, healthy, kill_and_await_daemons, put_ok, recover, run_ok, stop, test_cluster, verify,
 };
 use mareedb_api::etcd as pb;
 use mareedb_testbed::cluster::Node;
 use nix::sched::sched_getaffinity;
 use nix::unistd::Pid;
 use std::fs;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// One key for each partition.
@@ -40,11 +39,6 @@ async fn check_and_write(node: &Node, round: u8) {
         assert_eq!(client.get(key).await.unwrap().unwrap().value[..], [round], "{key}");
         client.put(key, [round + 1]).await.unwrap();
     }
-}
-
-fn verify(node: &Node) -> (i32, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_maree-db-server"));
-    code_and_text(command.arg("--verify").arg("--config").arg(&node.config).output().unwrap())
 }
 
 /// LOG-14

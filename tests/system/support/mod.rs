@@ -337,6 +337,20 @@ pub fn code_and_text(output: Output) -> (i32, String) {
     )
 }
 
+/// Runs `--verify` on a stopped node's data directory, and returns the exit code and the output.
+pub fn verify(node: &Node) -> (i32, String) {
+    let mut command = Command::new(releases::this_server());
+    code_and_text(command.arg("--verify").arg("--config").arg(&node.config).output().unwrap())
+}
+
+/// Stops a node, and asserts that `--verify` reports its data as intact.
+#[track_caller]
+pub fn stop_and_verify_data(node: &mut Node) {
+    stop(node);
+    let (code, text) = verify(node);
+    assert_eq!(code, 0, "{text}");
+}
+
 /// Runs a CLI command against `node`, asserts that it exits with `code`, and returns its output.
 #[track_caller]
 pub fn run(node: &Node, arguments: &[&str], code: i32) -> String {

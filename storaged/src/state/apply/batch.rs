@@ -65,7 +65,7 @@ pub(crate) struct Batch<'a> {
     pub(crate) retained_bytes: u64,
     savepoint: Option<Savepoint>,
     /// Leaves that are appended to the chain in `state` when the batch finishes.
-    new_leaves: NewLeaves,
+    pub(super) new_leaves: NewLeaves,
     /// The writes of the current entry so far.
     pub(super) written: WriteSet,
     /// The user who issued the current entry, or empty if there is none.

@@ -29,6 +29,7 @@ pub(super) mod write;
 pub(super) mod write_cache;
 
 use super::chain::Chain;
+use super::chain::expected_leaf::may_be_leaf_of;
 use super::error::StoreError;
 use super::records::retention;
 use batch::Batch;
@@ -92,6 +93,7 @@ fn decode_entry(entry: &LogEntry, payload: &Bytes) -> Result<(Stamp, Command), S
 
 /// Applies an entry. Returns the outcome if it is a command.
 pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Result<Option<Bytes>, StoreError> {
+    let has_injected_write = batch.new_leaves.has_writes();
     let outcome = match &entry.body {
         EntryBody::Blank => {
             batch.add_leaf(Kind::Blank, &[]);
@@ -173,6 +175,12 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
             Some(outcome)
         }
     };
+    if let Some(leaf) = batch.new_leaves.leaves().last() {
+        debug_assert!(
+            has_injected_write || may_be_leaf_of(leaf, batch.state.follows_leader_clock(), entry),
+            "--verify would reject {leaf:?} as the leaf of {entry:?}"
+        );
+    }
     batch.state.meta.last_applied = Some(entry.position);
     Ok(outcome)
 }

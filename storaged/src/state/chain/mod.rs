@@ -4,6 +4,7 @@
 //! and of every snapshot. Leaves are stored in tiles of 256. The last, partial tile stays in memory and is written back
 //! with the state record (SM-8).
 
+pub(super) mod expected_leaf;
 mod new_leaves;
 mod proofs;
 mod tiles_check;

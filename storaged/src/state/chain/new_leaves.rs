@@ -28,8 +28,13 @@ impl NewLeaves {
         self.leaves.push(Leaf { kind, revision: revision.0, outcome: xxhash_rust::xxh3::xxh3_64(outcome), writes });
     }
 
+    /// Returns whether the current entry has writes.
+    pub(crate) fn has_writes(&self) -> bool {
+        self.writes.size() > 0
+    }
+
     /// Returns the leaves of all completed entries.
-    pub(super) fn leaves(&self) -> &[Leaf] {
+    pub(crate) fn leaves(&self) -> &[Leaf] {
         &self.leaves
     }
 }

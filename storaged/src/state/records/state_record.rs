@@ -245,6 +245,11 @@ impl StateRecord {
         self.level >= TICKET_LEVEL && self.partition.range.is_some()
     }
 
+    /// Returns whether revisions follow the leader's clock. Those of the etcd group count changes instead.
+    pub(in crate::state) fn follows_leader_clock(&self) -> bool {
+        self.etcd.is_none() && !self.uses_tickets()
+    }
+
     /// Returns whether this group accepts rounds (ADR 70). Only the leader of the meta group proposes them.
     pub(in crate::state) fn decides_transactions(&self) -> bool {
         self.level >= TICKET_LEVEL && self.partition.range.is_none() && self.etcd.is_none() && !self.is_bft

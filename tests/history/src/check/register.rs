@@ -13,7 +13,7 @@ use super::source::{Source, source};
 use super::{Options, check_each};
 use crate::linear::{Conflict, Linearization, Model, Timed, linearize};
 use crate::{Call, History, Object, Operation, Outcome, Report, Response};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 /// Number of operations from the end of the order that are included in a violation.
 const ORDER_SHOWN: usize = 5;
@@ -34,7 +34,23 @@ enum Step {
     Swap(Option<Value>, Value, Option<bool>),
 }
 
-struct Register;
+#[derive(Default)]
+struct Register {
+    /// Values that are known to have only one writer.
+    written_once: HashSet<Value>,
+}
+
+impl Register {
+    fn with_single_writers(operations: &[Timed<Step>]) -> Register {
+        let mut writers: HashMap<Value, usize> = HashMap::new();
+        for operation in operations {
+            if let Step::Write(value) | Step::Swap(_, value, None | Some(true)) = operation.step {
+                *writers.entry(value).or_default() += 1;
+            }
+        }
+        Register { written_once: writers.into_iter().filter(|(_, count)| *count == 1).map(|it| it.0).collect() }
+    }
+}
 
 impl Model for Register {
     type State = Option<Value>;
@@ -62,6 +78,10 @@ impl Model for Register {
 
     fn is_read(&self, step: &Step) -> bool {
         matches!(step, Step::Read(_) | Step::Delete(Some(false)) | Step::Swap(_, _, Some(false)))
+    }
+
+    fn needed_state(&self, step: &Step) -> Option<Option<Value>> {
+        value_read(*step).filter(|value| self.written_once.contains(value)).map(Some)
     }
 }
 
@@ -132,7 +152,13 @@ fn check_key(object: Object<'_>, operations: &[&Operation], options: &Options, r
             included.push(operation);
         }
     }
-    match linearize(&Register, &timed, options.positions_max) {
+    let mut result = linearize(&Register::default(), &timed, options.positions_max);
+    // This search copes with far more concurrent writes. It comes second because it blames a stale read on the write
+    // that the read has missed, which makes the report harder to understand.
+    if matches!(result, Linearization::LimitReached(_)) {
+        result = linearize(&Register::with_single_writers(&timed), &timed, options.positions_max);
+    }
+    match result {
         Linearization::Exists => {}
         Linearization::LimitReached(positions) => {
             report.undecided(object, format!("the search found no valid order within {positions} positions"))
@@ -231,4 +257,48 @@ fn explain(
     });
     explanation += &format!("; none of the {} concurrent operations explains it", open.count());
     report.add_violation("not linearizable", object, explanation, &operations);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Random;
+
+    fn timed(start: u64, end: u64, step: Step) -> Timed<Step> {
+        Timed { start, end: Some(end), step }
+    }
+
+    #[test]
+    fn single_writers_decide_a_burst_of_writes() {
+        // The write that returns first took effect after the second.
+        let mut burst: Vec<_> = (1..=40).map(|value| timed(0, 10 * u64::from(value), Step::Write(value))).collect();
+        burst.push(timed(25, 26, Step::Read(Some(1))));
+        assert_eq!(linearize(&Register::default(), &burst, 1000), Linearization::LimitReached(1000));
+        assert_eq!(linearize(&Register::with_single_writers(&burst), &burst, 1000), Linearization::Exists);
+    }
+
+    #[test]
+    fn single_writers_do_not_change_a_verdict() {
+        let mut verdicts = [0, 0];
+        for seed in 0..3000 {
+            let mut random = Random::new(seed);
+            let mut operation = |_| {
+                let [value, new] = [(); 2].map(|()| *random.pick(&[1, 2, 3]));
+                let (start, duration) = (random.below(20), random.below(15));
+                match random.below(8) {
+                    0 => Timed { start, end: None, step: Step::Write(value) },
+                    1 => Timed { start, end: None, step: Step::Swap(Some(value), new, None) },
+                    2 => timed(start, start + duration, Step::Swap(Some(value), new, Some(true))),
+                    3..6 => timed(start, start + duration, Step::Write(value)),
+                    _ => timed(start, start + duration, Step::Read(Some(value))),
+                }
+            };
+            let history: Vec<_> = (0..7).map(&mut operation).collect();
+            let exists = |model| linearize(&model, &history, usize::MAX) == Linearization::Exists;
+            let expected = exists(Register::default());
+            assert_eq!(exists(Register::with_single_writers(&history)), expected, "seed {seed}: {history:?}");
+            verdicts[usize::from(expected)] += 1;
+        }
+        assert!(verdicts.iter().all(|count| *count > 300), "{verdicts:?}");
+    }
 }

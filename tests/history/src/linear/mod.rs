@@ -39,6 +39,12 @@ pub trait Model {
 
     /// Returns whether `step` is read-only.
     fn is_read(&self, step: &Self::Step) -> bool;
+
+    /// Returns the only state in which `step` is possible, if no order reaches that state twice. The search does not
+    /// leave such a state before the step is linearized.
+    fn needed_state(&self, _step: &Self::Step) -> Option<Self::State> {
+        None
+    }
 }
 
 /// An operation with its start and end times.

@@ -44,6 +44,8 @@ pub(super) struct Search<'a, M: Model> {
     open: Vec<usize>,
     /// For each operation that never returns, the previous such operation with the same effect.
     twins: Vec<Option<u32>>,
+    /// For each state that cannot be reached twice, the returning operations that need it.
+    needed_by: HashMap<M::State, Vec<u32>>,
     positions_max: usize,
     /// The visited positions, each with the minimal sets of never-returning operations that were used to reach it.
     visited: HashMap<Position<M::State>, Vec<Vec<u32>>>,
@@ -67,6 +69,12 @@ impl<'a, M: Model> Search<'a, M> {
         });
         let operations: Vec<&Timed<M::Step>> = order.iter().map(|&index| &given[index]).collect();
         let returning = operations.partition_point(|operation| operation.end.is_some());
+        let mut needed_by: HashMap<_, Vec<u32>> = HashMap::new();
+        for (index, operation) in (0..).zip(&operations[..returning]) {
+            if let Some(state) = model.needed_state(&operation.step) {
+                needed_by.entry(state).or_default().push(index);
+            }
+        }
         let mut search = Search {
             model,
             operations,
@@ -75,6 +83,7 @@ impl<'a, M: Model> Search<'a, M> {
             concurrent: Vec::with_capacity(returning),
             open: Vec::with_capacity(returning),
             twins: Vec::new(),
+            needed_by,
             positions_max,
             visited: HashMap::new(),
             count: 0,
@@ -242,6 +251,11 @@ impl<'a, M: Model> Search<'a, M> {
         if let Some(earlier) = &before.unjustified
             && self.model.apply(earlier, step).as_ref() == Some(&state)
         {
+            return None;
+        }
+        let is_pending =
+            |other: &u32| *other != choice && *other >= before.returned && before.placed.binary_search(other).is_err();
+        if state != before.state && self.needed_by.get(&before.state).is_some_and(|all| all.iter().any(is_pending)) {
             return None;
         }
         let never_returns = choice as usize >= self.returning;

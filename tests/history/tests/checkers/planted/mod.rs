@@ -112,7 +112,7 @@ fn register_values_that_were_never_written() {
 #[test]
 fn register_a_search_that_reaches_its_limit_is_undecided() {
     let mut operations: Vec<Operation> =
-        (0..20).map(|process| ok(process, 0, 100, put("k", &format!("v{process}")), written(process))).collect();
+        (0..20).map(|process| ok(process, 0, 100, put("k", &format!("v{}", process % 10)), written(process))).collect();
     operations.push(ok(50, 200, 210, get("k"), value(Some("v0"), None)));
     operations.push(ok(50, 220, 230, get("k"), value(Some("v1"), None)));
     let options = Options { positions_max: 1000, ..Options::default() };

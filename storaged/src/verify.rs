@@ -128,10 +128,13 @@ fn verify_replica(store: &Store, group: GroupId, logs: &StoredLogs, config: &Con
         StoreError::Damaged(message)
     });
     store.verify_pairs(group)?;
-    let applied = store.applied(group).and_then(|meta| meta.last_applied);
-    let applied = applied.map_or(0, |last| last.index);
+    let last_applied = store.applied(group).and_then(|meta| meta.last_applied);
+    let applied = last_applied.map_or(0, |last| last.index);
     let mut entries = 0;
-    if let Some((shard, log)) = logs.by_shard().into_iter().find(|(_, log)| log.index.groups.contains_key(&group)) {
+    if let Some((shard, log)) = logs.by_shard().into_iter().find(|(_, log)| log.index.groups.contains_key(&group))
+        // After an interrupted snapshot installation, the log may still have entries that were never committed.
+        && last_applied.is_none_or(|last| !log.index.is_missing(group, last))
+    {
         let log_dir = config.log_dir(shard);
         let disk = StdDisk::unlocked(&log_dir);
         let purged = log.index.groups.get(&group).and_then(|state| state.purged);

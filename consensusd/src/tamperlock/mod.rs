@@ -99,6 +99,8 @@ pub struct Group {
     pub key: Arc<SigningKey>,
     /// All replicas, including the local one.
     pub members: Vec<Member>,
+    /// Whether `members` is taken from the peers' reports, which omit the non-voters.
+    pub lacks_non_voters: bool,
     /// The replica ids that cannot be derived from the node ids.
     pub replicas: std::collections::BTreeMap<NodeId, mareedb_ipc::wire::ReplicaId>,
     /// The number of Byzantine members tolerated, which is 0 in Raft mode.

@@ -53,7 +53,8 @@ pub fn is_confirmed(members: &[Member], seal: SealMark, node: NodeId) -> bool {
 
 /// TL-3: whether a new replica must wait for a seal before it votes. Otherwise two moves could leave only copies of a
 /// single, possibly corrupt replica. The replica does not wait if too few voters are available to verify it, because
-/// the group then needs its vote.
+/// the group then needs its vote. While a non-voter is down, which it may be meant to replace, it waits only until it
+/// has the same seal as all voters.
 pub fn needs_confirmation(members: &[Member], node: NodeId) -> bool {
     let is_witness =
         |member: &&Member| member.healthy_report().is_some_and(|it| it.head.is_some() && !it.integrity.is_unconfirmed);
@@ -62,8 +63,13 @@ pub fn needs_confirmation(members: &[Member], node: NodeId) -> bool {
     }
     let voters = || members.iter().filter(|member| member.is_voter);
     let is_disputed = |member: &Member| member.healthy_report().is_some_and(|it| it.mismatch.is_some());
+    let seal_of = |member: &Member| Some(member.healthy_report()?.seal.as_ref()?.head);
+    let own_seal = members.iter().find(|it| it.node == node).and_then(seal_of);
+    let is_confirmed_by_voters_only = members.iter().any(|it| !it.is_voter && it.report.is_none())
+        && own_seal.is_some()
+        && voters().all(|it| seal_of(it) == own_seal);
     voters().filter(is_witness).count() >= majority(members)
-        || voters().all(|it| it.healthy_report().is_some())
+        || voters().all(|it| it.healthy_report().is_some()) && !is_confirmed_by_voters_only
         || voters().any(is_disputed)
 }
 
@@ -172,6 +178,20 @@ mod tests {
         assert!(needs_confirmation(&members, new), "two witnesses can verify the replica");
         change(&mut members, 2, |it| it.integrity.is_unconfirmed = true);
         assert!(!needs_confirmation(&members, new), "too few witnesses remain to verify the replica");
+    }
+
+    #[test]
+    fn a_non_voter_that_is_down_does_not_block_its_replacement() {
+        let (mut members, new) = (members(4), NodeId(4));
+        (members[2].is_voter, members[3].is_voter) = (false, false);
+        for node in [2, 4] {
+            change(&mut members, node, |it| it.integrity.is_unconfirmed = true);
+        }
+        assert!(needs_confirmation(&members, new) && is_confirmed(&members, SEAL, new));
+        members[2].report = None;
+        assert!(!needs_confirmation(&members, new) && !is_confirmed(&members, SEAL, new));
+        change(&mut members, 4, |it| it.seal = None);
+        assert!(needs_confirmation(&members, new), "the voters can still verify the replica");
     }
 
     #[test]

@@ -40,7 +40,8 @@ impl TamperLock {
         let mut nodes: BTreeMap<NodeId, (Option<String>, bool)> =
             members.into_iter().map(|it| (it.node, (Some(it.name), it.is_voter))).collect();
         // The group is restarting, or its tree cannot be opened.
-        if nodes.is_empty() {
+        let lacks_non_voters = nodes.is_empty();
+        if lacks_non_voters {
             nodes.extend(monitor.reported_voters().iter().map(|it| (*it, (None, true))));
             if !nodes.is_empty() {
                 nodes.entry(me).or_default();
@@ -61,6 +62,7 @@ impl TamperLock {
             me,
             key: bootstrap.signing_key()?,
             members: nodes.into_iter().map(member).collect(),
+            lacks_non_voters,
             replicas: BTreeMap::new(),
             byzantine_max: 0,
             link: self.io.link.clone(),

@@ -14,7 +14,7 @@ impl ChainHandler<'_> {
     pub(super) fn update_own_integrity(&mut self, group: &Group, status: &ChainStatus, found: Option<&Mismatch>) {
         let outvoted = found.filter(|it| it.has_majority && it.nodes.contains(&group.me));
         let seal = status.chain.and_then(|chain| chain.seal);
-        let is_confirmed = |seal| seals::is_confirmed(&group.members, seal, group.me);
+        let is_confirmed = |seal| !group.lacks_non_voters && seals::is_confirmed(&group.members, seal, group.me);
         let change = match outvoted {
             Some(found) => IntegrityChange::Quarantine(QuarantineCause::Outvoted(found.difference)),
             None if status.integrity.is_unconfirmed && seal.is_some_and(is_confirmed) => IntegrityChange::Confirm,

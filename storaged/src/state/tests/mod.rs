@@ -36,6 +36,7 @@ mod split_cluster;
 mod tree_files;
 mod two_phase;
 mod values;
+mod verify_directory;
 
 const GROUP: GroupId = FIRST_DATA_GROUP;
 const SESSION: RandomId = RandomId(7);

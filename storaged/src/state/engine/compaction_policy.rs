@@ -14,6 +14,9 @@ pub(super) const TABLE_BYTES_MAX: u64 = 64 << 20;
 const TABLE_BYTES_MIN: u64 = 16 * MIB;
 /// A tree up to this size is compacted into one table, because a node may have a thousand trees.
 pub(super) const SMALL_TREE_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 2 * MIB };
+/// Current versions up to this size are merged without delay. That is cheap, and scans would otherwise step over a copy
+/// of each frequently written key in every level.
+const SMALL_FAMILY_BYTES: u64 = 2 * SMALL_TREE_BYTES;
 /// The number of runs at which a small tree is compacted, unless that would mostly rewrite one large run.
 const SMALL_TREE_RUNS: usize = 4;
 /// The number of runs at which it is compacted in any case.
@@ -143,14 +146,15 @@ fn family_bytes<'a>(tables: impl IntoIterator<Item = &'a Table>) -> [u64; FAMILI
     families
 }
 
-/// Returns which families need merges: level 1 is not free for their next table, or most of them may have been
-/// overwritten.
+/// Returns which families need merges: level 1 is not free for their next table, most of them may have been
+/// overwritten, or they are a small set of current versions.
 fn crowded_families(levels: &Levels) -> [bool; FAMILIES] {
     let total = family_bytes(levels.tables());
     let [first, last] = [0, DEPTH - 1].map(|at| family_bytes(&levels.compacted[at].0));
     // Old versions are never overwritten.
     let is_overwritten = |at: usize| at != family(b"h") && total[at] - last[at] > CASCADE_BYTES_MAX.max(total[at] / 2);
-    std::array::from_fn(|at| first[at] > 0 || is_overwritten(at))
+    let is_small = |at: usize| at == family(b"d") && last[at] <= SMALL_FAMILY_BYTES;
+    std::array::from_fn(|at| first[at] > 0 || is_overwritten(at) || is_small(at))
 }
 
 /// Returns the merges of the crowded families' tables that are large compared with what they overlap in the next level,

@@ -404,6 +404,20 @@ fn overwritten_data_does_not_accumulate_in_free_levels() {
 }
 
 #[test]
+fn a_few_frequently_written_keys_stay_in_one_level() {
+    let (engine, _dir) = create();
+    write(&engine, (1..=200).map(|revision| history(b"a", revision)), Some(&[6; 200]));
+    for round in 0..5 * compaction_policy::FLUSHED_RUNS {
+        write_table(&engine, 0..50, Some(&[7; 100]));
+        compact(&engine);
+        let levels = engine.levels();
+        assert!(table::bytes(levels.tables()) > compaction_policy::SMALL_TREE_BYTES);
+        let copies = levels.compacted.iter().filter(|run| !run.between(&key(0), &key(0)).is_empty()).count();
+        assert!(copies <= 1, "{copies} copies after flush {round}");
+    }
+}
+
+#[test]
 fn a_small_tree_is_not_rewritten_for_a_few_small_flushes() {
     let flushes_until_due = |tree: u64, flush: u64| {
         (0..100).find(|count| compaction_policy::is_small_tree_due(&[vec![flush; *count], vec![tree]].concat()))

@@ -70,13 +70,15 @@ impl Burst {
         *self = Burst { flushed_at: now, bytes: (earlier + bytes).min(BURST_MERGE_BYTES_MAX) };
     }
 
-    /// Returns the next merge that frees levels after a long burst. Reads then search fewer runs, and the next few
-    /// writes do not cause a large merge. Together, these merges write no more than the burst did.
+    /// Returns the next merge that frees levels after a long burst, starting with the rest of level 0. Reads then search
+    /// fewer runs, and the next few writes do not cause a large merge. Together, these merges write no more than the
+    /// burst did.
     pub(super) fn next_merge(&mut self, levels: &Levels, now: Instant) -> Option<Job> {
         if !self.has_ended(now) || self.bytes < LONG_BURST_BYTES {
             return None;
         }
-        let job = merges(levels, [true; FAMILIES]).into_iter().find(|job| bytes(&job.inputs) <= self.bytes);
+        let rest = (levels.flushed.len() > 1).then(|| merge_into(levels, levels.flushed_tables(), 1));
+        let job = rest.into_iter().chain(merges(levels, [true; FAMILIES])).find(|job| bytes(&job.inputs) <= self.bytes);
         self.bytes = job.as_ref().map_or(0, |job| self.bytes - bytes(&job.inputs));
         job
     }

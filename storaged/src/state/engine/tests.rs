@@ -374,6 +374,21 @@ fn only_the_end_of_a_long_burst_merges_levels_while_others_are_free() {
 }
 
 #[test]
+fn a_long_burst_leaves_no_small_runs_in_level_0() {
+    let (engine, _dir) = create();
+    (0..3).for_each(|_| write_table(&engine, 0..200, Some(&[6; 100])));
+    compact(&engine);
+    assert_eq!(engine.levels().flushed.len(), 2, "only the first table should have left level 0");
+
+    let start = now().checked_sub(Duration::from_secs(60)).unwrap();
+    let mut burst = Burst::new(start);
+    burst.add_flush(80 * MIB, start);
+    *engine.burst.lock() = burst;
+    compact(&engine);
+    assert_eq!(engine.levels().flushed.len(), 0);
+}
+
+#[test]
 fn growing_history_is_rewritten_only_a_few_times() {
     let (engine, _dir) = create();
     write_table(&engine, 0..200, Some(&[6; 100]));

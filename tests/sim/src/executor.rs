@@ -221,6 +221,11 @@ impl Executor {
         self.clocks.borrow_mut()[node].wall_ms = ahead_ms;
     }
 
+    /// Returns whether a fault has set a node's wall clock back.
+    pub fn is_wall_behind(&self, node: usize) -> bool {
+        self.clocks.borrow()[node].wall_ms < 0
+    }
+
     /// Registers a process so that it can spawn tasks.
     pub fn start_process(&self, process: Process) {
         self.alive.borrow_mut().insert(process);

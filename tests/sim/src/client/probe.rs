@@ -50,6 +50,10 @@ impl Client {
 
     async fn write_until_acknowledged(&mut self, key: &str) {
         loop {
+            // Such a validator accepts no writes, and a write with an unknown outcome could not move to another node.
+            while self.cluster.plan.bft.is_some() && self.cluster.world.is_wall_behind(self.leader) {
+                self.try_another_node();
+            }
             let call = Call::Put { key: key.into(), value: self.value() };
             let start_ns = self.cluster.world.now_ns();
             let outcome = self.change(&call).await;

@@ -303,6 +303,10 @@ faults! {
     EmptyNativeServed,
     LatestDeadlineUsed,
     OldRetentionCopied,
+    /// A partition keeps and sends the history of the keys that it has lost in a split (PART-12).
+    ForeignHistoryKept,
+    /// A partition drops the history of its child before the split has ended (PART-12).
+    HistoryDroppedInSplit,
     LastStepNotStopped,
     LeasesEndWhileDisabled,
     LogUnlisted,

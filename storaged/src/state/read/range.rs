@@ -63,7 +63,7 @@ pub(crate) fn current_bounds(start: &[u8], end: &[u8]) -> (Vec<u8>, Bound<Vec<u8
 }
 
 /// Returns the bounds of `[start, end)` in a history keyspace.
-pub(super) fn history_bounds(start: &[u8], end: &[u8], space: HistorySpace) -> (Vec<u8>, Bound<Vec<u8>>) {
+pub(in crate::state) fn history_bounds(start: &[u8], end: &[u8], space: HistorySpace) -> (Vec<u8>, Bound<Vec<u8>>) {
     let bound = |key| space.key(keys::history_from(key));
     let to = if end.is_empty() { after_prefix(&[space as u8]) } else { Bound::Excluded(bound(end)) };
     (bound(start), to)

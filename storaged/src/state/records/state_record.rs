@@ -12,6 +12,7 @@ use mareedb_ipc::wire::stable::log::{KeyRange, SnapshotMeta};
 use mareedb_ipc::wire::stable::partition::SplitRejection;
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::{GroupId, NodeId, Revision};
+use mareedb_planted::planted;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -86,6 +87,16 @@ pub(in crate::state) struct Partitioning {
     /// encoded after the lease marks, unless it is 0.
     #[serde(skip)]
     pub(in crate::state) retained_as_of: Revision,
+}
+
+impl Partitioning {
+    /// Returns the range outside which the history is no longer needed, if there is one.
+    pub(in crate::state) fn history_range(&self) -> Option<&KeyRange> {
+        planted!(ForeignHistoryKept => return None);
+        planted!(HistoryDroppedInSplit => return self.range.as_ref());
+        // PART-12: until the split has ended, the child may still be cloned from this tree or from its snapshot.
+        self.range.as_ref().filter(|_| self.splitting.is_none())
+    }
 }
 
 /// The state record fields of the etcd API's group, whose revisions count changes instead of following the time.

@@ -83,6 +83,7 @@ pub(super) struct Replica {
     pub(super) gc_progress: Mutex<GcProgress>,
     pub(super) cleanup: Mutex<Cleanup>,
     pub(super) retained_gc_progress: Mutex<retained_prefixes::GcProgress>,
+    foreign_history: Mutex<compaction::foreign_history::Search>,
     /// The divergence to inject into the next entry, in tests.
     #[cfg(any(feature = "faults", feature = "simulation"))]
     pub(super) next_divergence: Mutex<Option<tampering::Divergence>>,
@@ -174,6 +175,7 @@ impl Replica {
             gc_lock: Mutex::new(()),
             gc_progress: Mutex::default(),
             retained_gc_progress: Mutex::default(),
+            foreign_history: Mutex::default(),
             #[cfg(any(feature = "faults", feature = "simulation"))]
             next_divergence: Mutex::default(),
         })

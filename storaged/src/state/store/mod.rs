@@ -399,7 +399,7 @@ impl Store {
             let collected = replica
                 .collect_old_versions()
                 .and_then(|()| replica.collect_retained())
-                .and_then(|()| replica.reclaim(pressure));
+                .and_then(|()| Ok(replica.collect_foreign_history()? | replica.reclaim(pressure)?));
             // Compact even if garbage collection ran out of space, because compaction can free some.
             let result = match replica.compact() {
                 Ok(false) => replica.clean_up(pressure),

@@ -33,6 +33,7 @@ mod slots;
 mod snapshot_install;
 mod split;
 mod split_cluster;
+mod split_history;
 mod tree_files;
 mod two_phase;
 mod values;

@@ -1,10 +1,11 @@
 //! Removes the data that a replica no longer needs, and reclaims its disk space.
 //!
-//! [`old_versions`] and [`retained_prefixes`] delete expired history. [`large_values`] and [`cleanup`] rewrite or
-//! drop the files that held it.
+//! [`old_versions`] and [`retained_prefixes`] delete expired history, and [`foreign_history`] that of other partitions.
+//! [`large_values`] and [`cleanup`] rewrite or drop the files that held it.
 
 pub(crate) mod cleanup;
 pub(super) mod etcd_grace;
+pub(super) mod foreign_history;
 mod large_values;
 pub(crate) mod old_versions;
 pub(super) mod retained_prefixes;

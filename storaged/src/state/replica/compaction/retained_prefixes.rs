@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 /// Maximum number of changes removed per batch.
-const GC_BATCH_SIZE: usize = 4096;
+const GC_BATCH_SIZE: usize = if cfg!(test) { 5 } else { 4096 };
 
 /// The progress of garbage collection for retained prefixes. It avoids slow rescans of tombstones.
 #[derive(Default)]
@@ -52,34 +52,52 @@ impl Replica {
 
     /// Removes the `b` pairs of `[from, to)`, each with the version that it has superseded.
     fn remove_changes(&self, mut from: Vec<u8>, to: &[u8]) -> Result<(), StoreError> {
-        while from[..] < *to {
-            let pin = self.tree().pin();
-            let (mut removals, mut bytes) = (Changes::new(), 0);
-            let pairs =
-                pin.range(Bound::Included(std::mem::replace(&mut from, to.to_vec())), Bound::Excluded(to.to_vec()));
-            for (number, pair) in pairs.enumerate() {
-                let (pair, change) = pair?;
-                if number == GC_BATCH_SIZE {
-                    from = pair;
-                    break;
-                }
-                let (revision, key) = keys::parse_retained_change(&pair)
-                    .ok_or_else(|| StoreError::Damaged("invalid change key".into()))?;
-                if let (_, Some(before), _) = records::read::<RetainedChange<'_>>(&change)? {
-                    let version = HistorySpace::Retained.key(keys::superseded(key, before, revision));
-                    bytes += pin.get(&version)?.map_or(0, |value| version.len() + value.len());
-                    removals.insert(version, None);
-                }
-                bytes += pair.len();
-                removals.insert(pair, None);
+        while let Some(next) = self.remove_change_batch(from, to, |_| true)? {
+            from = next;
+        }
+        Ok(())
+    }
+
+    /// Checks one batch of the `b` pairs of `[from, to)`, and removes those whose user key is selected. Returns the pair
+    /// at which to continue, if there is one.
+    pub(super) fn remove_change_batch(
+        &self,
+        from: Vec<u8>,
+        to: &[u8],
+        is_selected: impl Fn(&[u8]) -> bool,
+    ) -> Result<Option<Vec<u8>>, StoreError> {
+        if from[..] >= *to {
+            return Ok(None);
+        }
+        let pin = self.tree().pin();
+        let (mut removals, mut bytes, mut next) = (Changes::new(), 0, None);
+        for (number, pair) in pin.range(Bound::Included(from), Bound::Excluded(to.to_vec())).enumerate() {
+            let (pair, change) = pair?;
+            if number == GC_BATCH_SIZE {
+                next = Some(pair);
+                break;
             }
+            let (revision, key) =
+                keys::parse_retained_change(&pair).ok_or_else(|| StoreError::Damaged("invalid change key".into()))?;
+            if !is_selected(key) {
+                continue;
+            }
+            if let (_, Some(before), _) = records::read::<RetainedChange<'_>>(&change)? {
+                let version = HistorySpace::Retained.key(keys::superseded(key, before, revision));
+                bytes += pin.get(&version)?.map_or(0, |value| version.len() + value.len());
+                removals.insert(version, None);
+            }
+            bytes += pair.len();
+            removals.insert(pair, None);
+        }
+        if !removals.is_empty() {
             let writer = self.lock_writer();
             if writer.replaced {
-                break;
+                return Ok(None);
             }
             self.write(removals);
             self.cleanup.lock().release_retained(bytes as u64);
         }
-        Ok(())
+        Ok(next)
     }
 }

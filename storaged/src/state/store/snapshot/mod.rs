@@ -10,6 +10,7 @@ mod cursors;
 pub(super) mod rebuild;
 mod received;
 mod sealed;
+mod sent_pairs;
 
 use super::{Store, tree_dir};
 use crate::state::error::StoreError;
@@ -30,7 +31,6 @@ use mareedb_ipc::world::now;
 use mareedb_planted::planted;
 use parking_lot::Mutex;
 use sealed::{Hashing, SealCheck};
-use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -272,7 +272,7 @@ impl Store {
         let from = snapshot.cursors.key(cursor)?;
         let pairs: Box<dyn Iterator<Item = _>> = match snapshot.hashing {
             Some(_) => Box::new(sealed::pairs(&snapshot.state, &from)),
-            None => Box::new(snapshot.state.range(Bound::Included(from.clone()), Bound::Unbounded)),
+            None => Box::new(sent_pairs::pairs(&snapshot.state, &snapshot.record, &from)),
         };
         let read = self.quarantine_on_damage(replica, chunk(pairs, max_bytes as usize));
         let (pairs, next) = self.record_damage(read)?;

@@ -11,6 +11,7 @@ use crate::partitions::leaders::Leaders;
 use crate::replica::Replica;
 use crate::replica::proposals::Pacer;
 use crate::rpc::peers::{EntryAges, SAMPLE_MS};
+use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -368,8 +369,9 @@ impl Failures {
 
 /// A borrow of this node's replicas in either consensus mode.
 pub(super) enum Engine<'a> {
-    /// The Raft replicas, and the reports that show which nodes are online while a partition sleeps.
-    Raft(&'a mut Groups, &'a Leaders),
+    /// The Raft replicas, the reports that show which nodes are online while a partition sleeps, and the states of the
+    /// local partitions.
+    Raft(&'a mut Groups, &'a Leaders, &'a BTreeMap<GroupId, PartitionState>),
     /// The validator, if it is running.
     Bft(Option<&'a mut Validator>),
 }
@@ -378,7 +380,7 @@ impl Engine<'_> {
     /// Returns the groups that this node has, or is about to start.
     pub(super) fn group_ids(&self) -> Vec<GroupId> {
         match self {
-            Engine::Raft(groups, _) => groups.ids(),
+            Engine::Raft(groups, ..) => groups.ids(),
             Engine::Bft(_) => vec![GROUP],
         }
     }
@@ -386,16 +388,21 @@ impl Engine<'_> {
     /// Returns this node's Raft replica or BFT validator for a group.
     pub(super) fn group(&self, id: GroupId) -> Option<&dyn Group> {
         match self {
-            Engine::Raft(groups, _) => Some(groups.get(id)?),
+            Engine::Raft(groups, ..) => Some(groups.get(id)?),
             Engine::Bft(validator) => Some(validator.as_deref().filter(|_| id == GROUP)?),
         }
     }
 
     pub(super) fn replica(&self, id: GroupId) -> Option<&Replica> {
         match self {
-            Engine::Raft(groups, _) => groups.get(id),
+            Engine::Raft(groups, ..) => groups.get(id),
             Engine::Bft(_) => None,
         }
+    }
+
+    /// Returns whether this node's replica of a partition still has keys that a split has given to another one.
+    pub(super) fn is_sweeping(&self, id: GroupId) -> bool {
+        matches!(self, Engine::Raft(.., states) if states.get(&id).is_some_and(|state| state.is_sweeping))
     }
 
     pub(super) fn validator(&self) -> Option<&Validator> {

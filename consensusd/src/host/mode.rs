@@ -38,7 +38,7 @@ impl Mode {
     /// Returns this node's Raft replica or BFT validator for a group.
     pub(super) fn group_mut(&mut self, id: GroupId) -> Option<&mut dyn Group> {
         match self.engine() {
-            Engine::Raft(groups, _) => Some(groups.get_mut(id)?),
+            Engine::Raft(groups, ..) => Some(groups.get_mut(id)?),
             Engine::Bft(validator) => Some(validator.filter(|_| id == GROUP)?),
         }
     }

@@ -116,6 +116,12 @@ pub fn is_due_despite_outvoted(own: &Member, is_old: bool) -> bool {
     is_old && own.healthy_report().is_some_and(|it| !it.is_sealing && it.mismatch.as_ref().is_some_and(is_of_others))
 }
 
+/// Whether a partition's first seal can wait for the end of its sweep. Until then, each new partition would hash all
+/// the data of its parent, and delay the seals that moves wait for.
+pub fn can_await_sweep(members: &[Member], last: Option<SealMark>) -> bool {
+    last.is_none() && members.iter().filter_map(|member| member.report.as_ref()).all(|report| report.is_settled())
+}
+
 /// Returns why a seal is due, if one is. `is_old` is true if the last seal is older than the interval.
 pub fn due(members: &[Member], last: Option<SealMark>, is_old: bool) -> Option<Due> {
     let Some(last) = last else {
@@ -192,6 +198,14 @@ mod tests {
         assert!(!needs_confirmation(&members, new) && !is_confirmed(&members, SEAL, new));
         change(&mut members, 4, |it| it.seal = None);
         assert!(needs_confirmation(&members, new), "the voters can still verify the replica");
+    }
+
+    #[test]
+    fn the_first_seal_awaits_the_sweep_unless_a_replica_needs_it() {
+        let mut members = members(3);
+        assert!(can_await_sweep(&members, None) && !can_await_sweep(&members, Some(SEAL)));
+        change(&mut members, 3, |it| it.integrity.is_unconfirmed = true);
+        assert!(!can_await_sweep(&members, None));
     }
 
     #[test]

@@ -105,7 +105,7 @@ pub async fn await_writes(clients: &mut [Client], label: &str) -> Result<(), Fin
 /// # Errors
 /// Returns a finding if two digests differ, or if the applied indexes do not converge within [`HEAL_TIMEOUT`].
 pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> {
-    let deadline = Instant::now() + HEAL_TIMEOUT;
+    let (mut deadline, mut may_be_moving) = (Instant::now() + HEAL_TIMEOUT, cluster.has_partitions);
     let mut known: BTreeMap<(u64, u64), (String, usize)> = BTreeMap::new();
     let (mut converged, mut waiting) = (BTreeSet::new(), BTreeMap::new());
     loop {
@@ -148,6 +148,11 @@ pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> 
         waiting.retain(|group, _| !converged.contains(group));
         if has_all_groups && waiting.is_empty() {
             return Ok(());
+        }
+        // The cluster may start to balance its replicas after the recovery, and a moving partition has one more.
+        if Instant::now() > deadline && std::mem::take(&mut may_be_moving) {
+            cluster.await_partitions_settled().await?;
+            deadline = Instant::now() + HEAL_TIMEOUT;
         }
         if Instant::now() > deadline {
             let reason = format!("applied indexes did not converge: {waiting:?}");

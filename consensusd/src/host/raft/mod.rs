@@ -88,7 +88,7 @@ impl RaftMode {
     }
 
     pub(super) fn engine(&mut self) -> Engine<'_> {
-        Engine::Raft(&mut self.groups, self.partitions.leaders())
+        Engine::Raft(&mut self.groups, self.partitions.leaders(), self.partitions.states())
     }
 
     pub(super) fn policy<'a>(&'a self, node: &'a Node) -> LeaderPolicy<'a> {

@@ -39,7 +39,7 @@ pub(crate) struct ChainHandler<'a> {
 impl ChainHandler<'_> {
     pub(super) fn chain_group(&self, id: GroupId) -> Option<Group> {
         match &self.engine {
-            Engine::Raft(groups, _) => self.tamperlock.raft_group(self.cluster, groups, id),
+            Engine::Raft(groups, ..) => self.tamperlock.raft_group(self.cluster, groups, id),
             Engine::Bft(validator) => {
                 self.tamperlock.bft_group(self.cluster, validator.as_deref().filter(|_| id == GROUP)?)
             }
@@ -62,7 +62,7 @@ impl ChainHandler<'_> {
             };
             if !chain.is_polling && chain.poll.fires(now, POLL_MS) {
                 let sleeping = self.engine.replica(id).filter(|replica| replica.raft().is_asleep());
-                if let (Some(replica), Engine::Raft(_, leaders)) = (sleeping, &self.engine) {
+                if let (Some(replica), Engine::Raft(_, leaders, _)) = (sleeping, &self.engine) {
                     let members = replica.raft().members();
                     // TL-3: a former member's report must expire, or it would count for a new replica on that node.
                     let is_present = |node| {
@@ -228,7 +228,7 @@ impl ChainHandler<'_> {
         if is_due {
             let frame = Frame::Chain(report.encode());
             // A partition with a record is reported only to the nodes that host it.
-            let have_records = matches!(&self.engine, Engine::Raft(groups, _) if groups.have_records());
+            let have_records = matches!(&self.engine, Engine::Raft(groups, ..) if groups.have_records());
             let mut addrs =
                 if have_records && !id.is_meta() { Default::default() } else { self.cluster.member_addrs() };
             addrs.extend(group.others().map(|member| member.addr.clone()));

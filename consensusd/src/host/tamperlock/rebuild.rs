@@ -161,7 +161,7 @@ impl ChainHandler<'_> {
     /// and restarted from storaged's new state.
     pub(super) fn snapshot_fetched(&mut self, group: GroupId, fetched: Result<SnapshotMeta, String>) {
         let fetch = self.tamperlock.chain_mut(group).rebuild.fetch.clone();
-        let (Some(fetch), Engine::Raft(groups, _)) = (fetch, &mut self.engine) else {
+        let (Some(fetch), Engine::Raft(groups, ..)) = (fetch, &mut self.engine) else {
             return;
         };
         let result = fetch.check_not_cancelled().and(fetched).and_then(|fetched| {

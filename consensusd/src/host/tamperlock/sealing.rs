@@ -40,6 +40,9 @@ impl ChainHandler<'_> {
         let Some(own) = status.chain.filter(|_| proposals.is_some() || self.engine.validator().is_some()) else {
             return;
         };
+        if self.engine.is_sweeping(group.id) && seals::can_await_sweep(&group.members, own.seal) {
+            return;
+        }
         let is_awaited = self.engine.validator().is_some_and(|validator| {
             caught_up_joiners(validator).any(|node| self.tamperlock.has_matching_seal(group.id, node).is_none())
         });

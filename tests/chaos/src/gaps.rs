@@ -123,7 +123,7 @@ impl AckLog {
     /// the next fault.
     ///
     /// `end_ms` is the time at which the clients stopped. A fault has no gap if it left no node healthy, overlapped
-    /// another fault, or hit a node less than `BACKOFF_MS` after another fault did.
+    /// another fault, preceded the first write, or hit a node less than `BACKOFF_MS` after another fault did.
     pub fn gaps(&self, faults: &[InjectedFault], end_ms: u64) -> Vec<(usize, u64)> {
         let mut gaps = Vec::new();
         for (at, fault) in faults.iter().enumerate() {
@@ -134,8 +134,11 @@ impl AckLog {
             });
             let next = others().map(|other| other.started_ms).filter(|started| *started > fault.ended_ms).min();
             let until = (fault.ended_ms + AFTERMATH_MS).min(next.unwrap_or(u64::MAX)).min(end_ms);
+            // Hundreds of clients can take seconds to connect, and a fault did not cause that pause.
+            let has_started = |node| self.lock_node(node).first().is_some_and(|at| *at <= fault.started_ms);
+            let is_early = !(0..self.nodes.len()).any(has_started);
             // Also skip the fault if the clients stopped too early to observe its effect.
-            if disturbed || until < fault.ended_ms.max(fault.started_ms + 200) {
+            if disturbed || is_early || until < fault.ended_ms.max(fault.started_ms + 200) {
                 continue;
             }
             let worst = (0..self.nodes.len())
@@ -196,6 +199,13 @@ mod tests {
         assert_eq!((count(0, 1020), count(0, 2020)), (1, 2));
         // A second fault on a different node does have a gap.
         assert_eq!(count(1, 1020), 2);
+    }
+
+    #[test]
+    fn a_fault_before_the_first_write_has_no_gap() {
+        let acks = acks(&[&[2500, 2600]]);
+        assert_eq!(acks.gaps(&[fault(0, 300, 300)], 9000), []);
+        assert_eq!(acks.gaps(&[fault(0, 2550, 2550)], 9000).len(), 1);
     }
 
     #[test]

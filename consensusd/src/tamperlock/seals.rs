@@ -82,14 +82,16 @@ pub struct SealAge {
 }
 
 impl SealAge {
-    /// Records the latest seal. The wall clock determines the age only for the first seal that a process observes.
-    pub fn observe(&mut self, seal: SealMark, now: u64, unix_ms: u64) {
-        let age = match self.observed {
-            Some((size, ..)) if size == seal.size => return,
-            Some(_) => 0,
-            None => unix_ms.saturating_sub(seal.revision.unix_ms()),
+    /// Records the latest seal. The wall clock determines the age only for the first seal that a process observes. A
+    /// chain without a seal ages from its first observation.
+    pub fn observe(&mut self, seal: Option<SealMark>, now: u64, unix_ms: u64) {
+        let size = seal.map_or(0, |seal| seal.size);
+        let age = match (self.observed, seal) {
+            (Some((known, ..)), _) if known == size => return,
+            (None, Some(seal)) => unix_ms.saturating_sub(seal.revision.unix_ms()),
+            _ => 0,
         };
-        self.observed = Some((seal.size, now, age));
+        self.observed = Some((size, now, age));
     }
 
     /// Whether the seal is at least `interval_ms` old. An interval of 0 disables periodic seals.
@@ -116,10 +118,12 @@ pub fn is_due_despite_outvoted(own: &Member, is_old: bool) -> bool {
     is_old && own.healthy_report().is_some_and(|it| !it.is_sealing && it.mismatch.as_ref().is_some_and(is_of_others))
 }
 
-/// Whether a partition's first seal can wait for the end of its sweep. Until then, each new partition would hash all
-/// the data of its parent, and delay the seals that moves wait for.
-pub fn can_await_sweep(members: &[Member], last: Option<SealMark>) -> bool {
-    last.is_none() && members.iter().filter_map(|member| member.report.as_ref()).all(|report| report.is_settled())
+/// LIVE-17: whether a partition's first seal can wait for the end of its sweep. Until then, each new partition would
+/// hash all the data of its parent, and delay the seals that moves wait for. `is_old` is true once it has waited for a
+/// whole interval.
+pub fn can_await_sweep(members: &[Member], last: Option<SealMark>, is_old: bool) -> bool {
+    let mut reports = members.iter().filter_map(|member| member.report.as_ref());
+    last.is_none() && !is_old && reports.all(|report| report.is_settled())
 }
 
 /// Returns why a seal is due, if one is. `is_old` is true if the last seal is older than the interval.
@@ -203,9 +207,14 @@ mod tests {
     #[test]
     fn the_first_seal_awaits_the_sweep_unless_a_replica_needs_it() {
         let mut members = members(3);
-        assert!(can_await_sweep(&members, None) && !can_await_sweep(&members, Some(SEAL)));
+        assert!(can_await_sweep(&members, None, false) && !can_await_sweep(&members, Some(SEAL), false));
+        let mut age = SealAge::default();
+        age.observe(None, 50, SEAL.revision.unix_ms());
+        age.observe(None, 500, SEAL.revision.unix_ms());
+        assert!(can_await_sweep(&members, None, age.exceeds(1000, 1049)));
+        assert!(!can_await_sweep(&members, None, age.exceeds(1000, 1050)));
         change(&mut members, 3, |it| it.integrity.is_unconfirmed = true);
-        assert!(!can_await_sweep(&members, None));
+        assert!(!can_await_sweep(&members, None, false));
     }
 
     #[test]
@@ -283,13 +292,13 @@ mod tests {
         const YEAR_MS: u64 = 31_536_000_000;
         let logged = SEAL.revision.unix_ms();
         let mut age = SealAge::default();
-        age.observe(SEAL, 50, logged + 400);
+        age.observe(Some(SEAL), 50, logged + 400);
         assert!(!age.exceeds(1000, 649) && age.exceeds(1000, 650));
         assert!(!age.exceeds(0, YEAR_MS));
         for (size, now, unix_ms) in [(1, 700, logged + YEAR_MS), (2, 1700, 0)] {
             let size = SEAL.size + size;
-            age.observe(SealMark { size, ..SEAL }, now, unix_ms);
-            age.observe(SealMark { size, ..SEAL }, now + 500, unix_ms);
+            age.observe(Some(SealMark { size, ..SEAL }), now, unix_ms);
+            age.observe(Some(SealMark { size, ..SEAL }), now + 500, unix_ms);
             assert!(!age.exceeds(1000, now + 999) && age.exceeds(1000, now + 1000));
         }
     }

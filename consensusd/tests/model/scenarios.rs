@@ -488,15 +488,15 @@ fn leadership_is_not_transferred_to_a_lagging_node() {
 }
 
 /// Only a node that leads all groups can change the membership. Here the meta group's leader never receives the data
-/// group's entries, so it cannot lead both.
+/// group's entries, so it cannot lead both, and does not know which node has won that group's last election.
 #[test]
-fn lagging_meta_leader_yields_to_the_data_leader() {
+fn live_16_a_meta_leader_yields_although_it_does_not_know_the_data_leader() {
     const QUICK: Timing = Timing { heartbeat_ms: 50, min_ms: 200, max_ms: 400 };
     let mut cluster = Cluster::form(&QUICK, None);
     let first = cluster.leader_of_all();
     let (meta, other) = ((first + 1) % 3, (first + 2) % 3);
-    // The node `meta` receives no data group requests. Initially, the other nodes also cannot campaign in the meta
-    // group.
+    // The node `meta` receives only requests for votes in the data group. Initially, the other nodes also cannot
+    // campaign in the meta group.
     let hold = |cluster: &Cluster, holds_votes: bool| {
         for from in [first, other] {
             let to_meta = format!("127.0.0.{}:7001", meta + 1);
@@ -505,25 +505,24 @@ fn lagging_meta_leader_yields_to_the_data_leader() {
                     return false;
                 };
                 let campaigns = matches!(request, Request::Vote(_) | Request::PreVote(_) | Request::FastVote(_));
-                route.group == FIRST_DATA_GROUP && addr == to_meta
+                route.group == FIRST_DATA_GROUP && addr == to_meta && !campaigns
                     || route.group == META_GROUP && campaigns && holds_votes
             });
         }
     };
     hold(&cluster, true);
-    cluster.write(&[first], "behind", "1");
+    cluster.write(&[first, other], "behind", "1");
+    let old_term = cluster.term(first);
     cluster.kill_consensus(first);
-    cluster.network().wait("the lagging node to lead the meta group", |views| {
+    cluster.network().wait("the lagging node to lead the meta group, and to vote in the data group", |views| {
         let view = views.get(&meta)?;
         let group = view.group(META_GROUP)?;
-        (group.leader.is_some() && group.leader == view.me.id).then_some(())
+        (group.leader.is_some() && group.leader == view.me.id && data_group(view)?.term > old_term).then_some(())
     });
     hold(&cluster, false);
     cluster.start_consensus(first);
     cluster.write(&[first, other], "served", "2");
-    let data = cluster.leader();
-    assert_ne!(data, meta);
-    assert_eq!(cluster.leader_of_all(), data);
+    assert_ne!(cluster.leader_of_all(), meta);
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 

@@ -347,6 +347,8 @@ faults! {
     RoundOutlivesTerm,
     RouterReadsLicence,
     SavedLevelIgnored,
+    /// A new partition hashes its parent's data before it has swept it (LIVE-17).
+    SealedBeforeSweep,
     SecondClusterAccepted,
     SecondKeyUnchecked,
     SetupUnlimited,
@@ -376,6 +378,8 @@ faults! {
     UncertainSlotReused,
     UncertaintyForgotten,
     UnfitSuccessor,
+    /// A meta leader keeps leading for as long as it does not know the data group's leader (LIVE-16).
+    UnknownLeaderAwaited,
     UnlistedCallKills,
     UnlistedMembers,
     UnlistedRouteServed,

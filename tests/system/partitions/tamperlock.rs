@@ -2,9 +2,12 @@
 
 use super::spread::are_fully_replicated;
 use super::{await_partitions, cli, client_at, run_ok};
-use crate::support::{TIMEOUT, TestCluster, healthy, put_file, server_with_faults, test_cluster, test_cluster_of};
+use crate::support::{
+    TIMEOUT, TestCluster, await_json, healthy, put_file, server_with_faults, test_cluster, test_cluster_of,
+};
 use mareedb_api::ErrorCode;
 use mareedb_client::prefix;
+use mareedb_testbed::http::json_u64;
 use mareedb_testbed::tls::Protection;
 use serde_json::json;
 use tokio::time::timeout;
@@ -65,6 +68,30 @@ async fn proofs_remain_valid_after_a_partition_moves() {
     assert!(sealed.contains(&format!("Group {id}: root")), "{sealed}");
     let rebuilt = run_ok(former_voter, &["tamperlock", "rebuild", &voters[2], "--limit", "1m"]);
     assert!(rebuilt.contains(&format!("Group {id}: {} was rebuilt", voters[2])), "{rebuilt}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn live_17_a_new_partition_is_sealed_after_its_sweep() {
+    /// Each step of a sweep removes up to 1,024 keys, and adds a leaf to the chain. The sweep outlasts the second
+    /// after which a partition without one is sealed.
+    const STEPS: u64 = 400;
+    let testbed = healthy(test_cluster_of(server_with_faults(), 1, "")).await;
+    let node = &testbed.cluster.nodes[0];
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let lines = (0..STEPS * 1_024).map(|index| json!({"key": format!("a/{index}"), "value": ""}).to_string());
+    std::fs::write(&file, Vec::from_iter(lines).join("\n")).unwrap();
+    run_ok(node, &["import", file.path().to_str().unwrap()]);
+    let are_sealed = |status: &serde_json::Value, count| {
+        let groups = status["groups"].as_array();
+        groups.is_some_and(|all| all.len() == count && all.iter().all(|group| !group["seal"].is_null()))
+    };
+    let before = await_json(node, "/v1/tamperlock", |status| are_sealed(status, 2)).await;
+    let inherited = json_u64(&before["groups"][1]["size"]).unwrap();
+
+    run_ok(node, &["partition", "split", "b"]);
+    let after = await_json(node, "/v1/tamperlock", |status| are_sealed(status, 3)).await;
+    let sealed_at = json_u64(&after["groups"][2]["seal"]["size"]).unwrap();
+    assert!(sealed_at > inherited + STEPS, "the partition was sealed before its sweep: {inherited}, {sealed_at}");
 }
 
 /// TXN-11

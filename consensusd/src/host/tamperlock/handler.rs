@@ -136,8 +136,8 @@ impl ChainHandler<'_> {
         let (tree, own) = (status.tree, status.chain);
         let is_quarantined = status.integrity.quarantine.is_some();
         let Chain { monitor, seal_age, .. } = self.tamperlock.chain_mut(id);
-        if let Some(seal) = own.and_then(|own| own.seal) {
-            seal_age.observe(seal, now, wall_ms());
+        if let Some(own) = own {
+            seal_age.observe(own.seal, now, wall_ms());
         }
         let before = monitor.status.replace(status);
         if is_quarantined || before.is_some_and(|before| before.tree != tree) {

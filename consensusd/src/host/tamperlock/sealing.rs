@@ -9,6 +9,7 @@ use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::tamperlock::QuarantineCause;
 use mareedb_ipc::wire::storage::StorageRequest;
 use mareedb_ipc::wire::tamperlock::{ChainStatus, IntegrityChange, Mismatch};
+use mareedb_planted::planted;
 
 impl ChainHandler<'_> {
     pub(super) fn update_own_integrity(&mut self, group: &Group, status: &ChainStatus, found: Option<&Mismatch>) {
@@ -40,9 +41,6 @@ impl ChainHandler<'_> {
         let Some(own) = status.chain.filter(|_| proposals.is_some() || self.engine.validator().is_some()) else {
             return;
         };
-        if self.engine.is_sweeping(group.id) && seals::can_await_sweep(&group.members, own.seal) {
-            return;
-        }
         let is_awaited = self.engine.validator().is_some_and(|validator| {
             caught_up_joiners(validator).any(|node| self.tamperlock.has_matching_seal(group.id, node).is_none())
         });
@@ -54,6 +52,11 @@ impl ChainHandler<'_> {
         // A seal that was just proposed may not show in the status yet.
         let is_settled = !chain.is_proposing_seal && !chain.is_polling && !chain.poll.is_due(now);
         let is_old = chain.seal_age.exceeds(interval_ms, now);
+        let is_sweeping = self.engine.is_sweeping(group.id);
+        planted!(SealedBeforeSweep => let is_sweeping = false);
+        if is_sweeping && seals::can_await_sweep(&group.members, own.seal, is_old) {
+            return;
+        }
         let continues =
             proposals.is_none() && members.iter().any(|own| seals::is_due_despite_outvoted(own, is_old || is_awaited));
         let due = seals::due(&members, own.seal, is_old || is_awaited).or(continues.then_some(Due::Regular));

@@ -10,6 +10,7 @@ use crate::replica::Replica;
 use crate::rt;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, ReplicaId};
+use mareedb_planted::planted;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of maximum election timeouts without a leader after which a quarantined node campaigns.
@@ -285,12 +286,14 @@ impl<'a> LeaderPolicy<'a> {
 
     /// Starts transferring one group to `node` if that node is eligible. Returns whether the transfer started.
     pub(crate) fn transfer_group_to(&self, replica: &Replica, node: NodeId, now: u64) -> bool {
-        self.transfer_group(replica, node, TransferReason::Unfit, now)
+        self.transfer_group(replica, Some(node), TransferReason::Unfit, now)
     }
 
-    fn transfer_group(&self, replica: &Replica, node: NodeId, reason: TransferReason, now: u64) -> bool {
-        let candidates = self.candidates(replica, Some(node), reason, now);
-        let Some(candidate) = candidates.get(&node).filter(|candidate| candidate.has_correct_clock) else {
+    /// Starts transferring one group to `to`, or to the best candidate if that is `None`.
+    fn transfer_group(&self, replica: &Replica, to: Option<NodeId>, reason: TransferReason, now: u64) -> bool {
+        let candidates = self.candidates(replica, to, reason, now);
+        let best = best_common_candidate(std::iter::once(&candidates)).and_then(|node| candidates.get(&node));
+        let Some(candidate) = best.filter(|candidate| candidate.has_correct_clock) else {
             return false;
         };
         tracing::info!(group = %replica.group(), to = candidate.name, "transferring leadership");
@@ -298,13 +301,16 @@ impl<'a> LeaderPolicy<'a> {
         true
     }
 
+    /// Transfers the meta group to the data group's leader. LIVE-16: a replica that does not hear from that leader cannot
+    /// know it, so any other voter takes over, and the data group follows that voter.
     pub(super) fn follow_data(&self, now: u64) {
-        let mut leaders = self.groups.common().filter_map(Replica::leader_node);
-        let Some(other) = leaders.find(|node| Some(*node) != self.cluster.my_id()) else {
+        let Some(data) = self.groups.common().find(|replica| !replica.raft().is_leader()) else {
             return;
         };
+        planted!(UnknownLeaderAwaited if data.leader_node().is_none() => return);
+        let to = data.leader_node().filter(|_| data.has_leader_contact());
         for replica in self.groups.common().filter(|replica| replica.raft().is_leader()) {
-            self.transfer_group(replica, other, TransferReason::Uniting, now);
+            self.transfer_group(replica, to, TransferReason::Uniting, now);
         }
     }
 

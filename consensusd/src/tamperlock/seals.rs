@@ -88,7 +88,7 @@ impl SealAge {
         let size = seal.map_or(0, |seal| seal.size);
         let age = match (self.observed, seal) {
             (Some((known, ..)), _) if known == size => return,
-            (None, Some(seal)) => unix_ms.saturating_sub(seal.revision.unix_ms()),
+            (None | Some((0, ..)), Some(seal)) => unix_ms.saturating_sub(seal.revision.unix_ms()),
             _ => 0,
         };
         self.observed = Some((size, now, age));
@@ -213,6 +213,8 @@ mod tests {
         age.observe(None, 500, SEAL.revision.unix_ms());
         assert!(can_await_sweep(&members, None, age.exceeds(1000, 1049)));
         assert!(!can_await_sweep(&members, None, age.exceeds(1000, 1050)));
+        age.observe(Some(SEAL), 2000, SEAL.revision.unix_ms() + 900);
+        assert!(age.exceeds(1000, 2100), "a first seal that is replayed late keeps its age");
         change(&mut members, 3, |it| it.integrity.is_unconfirmed = true);
         assert!(!can_await_sweep(&members, None, false));
     }

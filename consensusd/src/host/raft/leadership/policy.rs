@@ -61,6 +61,13 @@ fn best_common_candidate<'a>(groups: impl Iterator<Item = &'a Candidates> + Clon
     eligible.max().map(|(.., node)| node)
 }
 
+/// Returns the first candidate with a correct clock whose id follows `me`, wrapping around. Nodes that pass leadership
+/// on in this order eventually reach every voter.
+fn next_candidate(candidates: &Candidates, me: Option<NodeId>) -> Option<&Candidate> {
+    let eligible = candidates.iter().filter(|(_, candidate)| candidate.has_correct_clock);
+    eligible.min_by_key(|(node, _)| Some(**node) < me).map(|(_, candidate)| candidate)
+}
+
 pub(super) fn start_transfer(replica: &Replica, to: ReplicaId) {
     let replica = replica.clone();
     replica.thread().clone().spawn(async move {
@@ -289,11 +296,10 @@ impl<'a> LeaderPolicy<'a> {
         self.transfer_group(replica, Some(node), TransferReason::Unfit, now)
     }
 
-    /// Starts transferring one group to `to`, or to the best candidate if that is `None`.
+    /// Starts transferring one group to `to`, or to the [`next_candidate`] if that is `None`.
     fn transfer_group(&self, replica: &Replica, to: Option<NodeId>, reason: TransferReason, now: u64) -> bool {
         let candidates = self.candidates(replica, to, reason, now);
-        let best = best_common_candidate(std::iter::once(&candidates)).and_then(|node| candidates.get(&node));
-        let Some(candidate) = best.filter(|candidate| candidate.has_correct_clock) else {
+        let Some(candidate) = next_candidate(&candidates, self.cluster.my_id()) else {
             return false;
         };
         tracing::info!(group = %replica.group(), to = candidate.name, "transferring leadership");
@@ -302,7 +308,7 @@ impl<'a> LeaderPolicy<'a> {
     }
 
     /// Transfers the meta group to the data group's leader. LIVE-16: a replica that does not hear from that leader cannot
-    /// know it, so any other voter takes over, and the data group follows that voter.
+    /// know it, so the next voter takes over, and the data group follows that voter.
     pub(super) fn follow_data(&self, now: u64) {
         let Some(data) = self.groups.common().find(|replica| !replica.raft().is_leader()) else {
             return;
@@ -336,6 +342,15 @@ mod tests {
                 (NodeId(*node), candidate)
             })
             .collect()
+    }
+
+    #[test]
+    fn live_16_leadership_is_passed_on_in_a_cycle() {
+        let next = |me| {
+            let others = (1..=5).filter(|node| *node != me).map(|node| (node, true, node != 2, 10));
+            next_candidate(&candidates(&Vec::from_iter(others)), Some(NodeId(me))).unwrap().replica.0
+        };
+        assert_eq!([1, 3, 4, 5].map(next), [3, 4, 5, 1]);
     }
 
     #[test]

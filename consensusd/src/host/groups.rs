@@ -23,12 +23,6 @@ const FAILURES_MAX: usize = 5;
 const FAILURES_MS: u64 = 600_000;
 /// Interval at which the logs of sleeping groups are trimmed. It is long because they do not grow.
 const TRIM_SLEEPING_MS: u64 = 10_000;
-/// Maximum number of entries that a transfer candidate may be missing, unless they are recent.
-const CANDIDATE_LAG_ENTRIES_MAX: u64 = 1_024;
-/// Age up to which missing entries count as recent.
-const CANDIDATE_LAG_MS_MAX: u64 = 300;
-/// Lag at which a candidate is considered to have a slow link or disk, however few entries it is missing.
-const CANDIDATE_SLOW_MS: u64 = 1_000;
 
 /// What this node knows about its replica of one group, whether or not the replica is running.
 #[derive(Default)]
@@ -315,15 +309,6 @@ impl Groups {
                 }
             });
         }
-    }
-
-    /// Whether a follower with match index `matched` has nearly all of the log of a group that this node leads. A
-    /// transfer succeeds only once the target has the whole log, and a failed transfer blocks the leader.
-    pub(super) fn is_caught_up(&self, group: GroupId, matched: Option<u64>, last: Option<u64>, now: u64) -> bool {
-        let lag = self.ages().known_lag(group, matched, now);
-        let few = matched.map(|index| index + CANDIDATE_LAG_ENTRIES_MAX) >= last;
-        let new = lag.is_some_and(|lag| lag < CANDIDATE_LAG_MS_MAX);
-        matched.is_some() && (few || new) && lag.is_none_or(|lag| lag < CANDIDATE_SLOW_MS)
     }
 
     /// Returns the nodes that vote in all groups without a partition record.

@@ -4,6 +4,7 @@ use crate::messages::node_report::NodeReport;
 use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
+use mareedb_planted::planted;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The time without frames after which a node counts as offline. A dead node is thus reported within 2 s.
@@ -207,6 +208,12 @@ pub struct EntryAges {
 pub const SAMPLE_MS: u64 = 10;
 /// The number of samples retained per group, which covers about 40 s. A longer lag is underestimated.
 const SAMPLES_MAX: usize = 4096;
+/// Maximum number of entries that a transfer candidate may be missing, unless they are recent.
+const CANDIDATE_LAG_ENTRIES_MAX: u64 = 1_024;
+/// Age up to which missing entries count as recent.
+const CANDIDATE_LAG_MS_MAX: u64 = 300;
+/// Lag at which a candidate is considered to have a slow link or disk, however few entries it is missing.
+const CANDIDATE_SLOW_MS: u64 = 1_000;
 
 impl EntryAges {
     /// Records that the last log index of `group` is currently `last`.
@@ -223,11 +230,17 @@ impl EntryAges {
     pub fn forget(&mut self, group: GroupId) {
         self.samples.remove(&group);
     }
-    /// Like [`EntryAges::lag`], but returns `None` if `matched` precedes the first sample, where the lag would be
-    /// underestimated.
-    pub fn known_lag(&self, group: GroupId, matched: Option<u64>, now: u64) -> Option<u64> {
-        let (first, _) = self.samples.get(&group)?.front()?;
-        (matched >= Some(*first)).then(|| self.lag(group, matched, now))
+    /// LIVE-18: whether a follower with match index `matched` has nearly all of the log of a group that this node leads.
+    /// A transfer succeeds only once the target has the whole log, and a failed transfer blocks the leader.
+    pub fn is_caught_up(&self, group: GroupId, matched: Option<u64>, last: Option<u64>, now: u64) -> bool {
+        let lag = self.lag(group, matched, now);
+        // For a follower that is behind the first sample, the lag is only a lower bound.
+        let first = self.samples.get(&group).and_then(VecDeque::front);
+        let is_exact = first.is_some_and(|(index, _)| matched >= Some(*index));
+        planted!(UnsampledLagIgnored if !is_exact => let lag = 0);
+        let few = matched.map(|index| index + CANDIDATE_LAG_ENTRIES_MAX) >= last;
+        let new = is_exact && lag < CANDIDATE_LAG_MS_MAX;
+        matched.is_some() && (few || new) && lag < CANDIDATE_SLOW_MS
     }
     /// Returns the age in milliseconds of the oldest entry after `matched`, or 0 if there is none.
     pub fn lag(&self, group: GroupId, matched: Option<u64>, now: u64) -> u64 {
@@ -245,15 +258,25 @@ mod tests {
     use mareedb_ipc::wire::FIRST_DATA_GROUP;
 
     #[test]
+    fn live_18_a_follower_that_has_missed_the_election_has_not_caught_up() {
+        let mut ages = EntryAges::default();
+        ages.sample(FIRST_DATA_GROUP, 5_000, 100);
+        ages.sample(FIRST_DATA_GROUP, 9_000, 200);
+        let is_caught_up = |matched, last, now| ages.is_caught_up(FIRST_DATA_GROUP, Some(matched), Some(last), now);
+        assert!(is_caught_up(9_000, 9_000, 60_000));
+        assert!(is_caught_up(5_000, 9_000, 499) && !is_caught_up(5_000, 9_000, 500));
+        assert!(!is_caught_up(4_999, 9_000, 200), "the age of the missing entries is unknown");
+        assert!(is_caught_up(4_990, 5_000, 1_099));
+        assert!(!is_caught_up(4_990, 5_000, 1_100), "the follower has lacked the leader's first entry for a second");
+    }
+
+    #[test]
     fn lag_is_the_age_of_the_oldest_missing_entry() {
         let mut ages = EntryAges::default();
         ages.sample(FIRST_DATA_GROUP, 5, 100);
         ages.sample(FIRST_DATA_GROUP, 5, 110);
         ages.sample(FIRST_DATA_GROUP, 9, 120);
         assert_eq!(ages.lag(FIRST_DATA_GROUP, Some(9), 150), 0);
-        assert_eq!(ages.known_lag(FIRST_DATA_GROUP, Some(7), 150), Some(30));
-        assert_eq!(ages.known_lag(FIRST_DATA_GROUP, Some(4), 150), None);
-        assert_eq!(ages.known_lag(FIRST_DATA_GROUP, None, 150), None);
         assert_eq!(ages.lag(FIRST_DATA_GROUP, Some(7), 150), 30);
         assert_eq!(ages.lag(FIRST_DATA_GROUP, Some(4), 150), 50);
         assert_eq!(ages.lag(FIRST_DATA_GROUP, None, 150), 50);

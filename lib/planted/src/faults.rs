@@ -383,6 +383,8 @@ faults! {
     UnlistedCallKills,
     UnlistedMembers,
     UnlistedRouteServed,
+    /// A follower that has missed the election counts as caught up, however long it has lacked entries (LIVE-18).
+    UnsampledLagIgnored,
     UsersMarkerIgnored,
     WatchChangeDropped,
     WatchCheckedOnce,

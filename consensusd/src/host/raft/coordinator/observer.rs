@@ -78,7 +78,7 @@ impl Observer<'_> {
             let status = replica.status();
             let replica_id = InitialCluster::replica(replica.group(), id);
             let matched = status.matched.get(&replica_id).copied().flatten();
-            let is_caught_up = self.groups.is_caught_up(replica.group(), matched, status.last, now);
+            let is_caught_up = self.groups.ages().is_caught_up(replica.group(), matched, status.last, now);
             let is_present = status.members.location(replica_id).is_some();
             observed.is_caught_up &= is_caught_up
                 && (status.members.voters().contains(&replica_id)

@@ -160,7 +160,7 @@ impl LeadershipHandler<'_> {
                     && voters.contains(id)
                     && self.policy.can_unite_at(&addr, now)
                     && !cluster.peers.is_clock_ahead(&addr)
-                    && groups.is_caught_up(replica.group(), matched(*id), status.last, now)
+                    && groups.ages().is_caught_up(replica.group(), matched(*id), status.last, now)
             });
             if let Some((target, _)) = target {
                 tracing::info!(group = %replica.group(), %meta, "transferring leadership to the meta group's leader");

@@ -225,7 +225,7 @@ impl<'a> LeaderPolicy<'a> {
                 // A transfer gains nothing if both clocks are ahead.
                 let clock_is_fine = has_correct_clock || !self.health.clocks.is_ahead();
                 let matched = *matched;
-                let is_caught_up = self.groups.is_caught_up(replica.group(), matched, status.last, now);
+                let is_caught_up = self.groups.ages().is_caught_up(replica.group(), matched, status.last, now);
                 let is_fit = reason == TransferReason::Leaving || (clock_is_fine && is_caught_up);
                 let candidate =
                     Candidate { is_caught_up, has_correct_clock, matched, replica: *id, name: location.name.clone() };

@@ -107,7 +107,7 @@ impl ReportHandler<'_> {
                 let most = lags.entry(node).or_default();
                 *most = self.groups.ages().lag(group, matched, now).max(*most);
             }
-            let is_caught_up = id == status.id || self.groups.is_caught_up(group, matched, status.last, now);
+            let is_caught_up = id == status.id || self.groups.ages().is_caught_up(group, matched, status.last, now);
             ReportedReplica {
                 id,
                 node,

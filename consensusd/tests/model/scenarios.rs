@@ -487,7 +487,7 @@ fn leadership_is_not_transferred_to_a_lagging_node() {
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 
-/// Only a node that leads all groups can change the membership. Here the meta group's leader never receives the data
+/// LIVE-16: only a node that leads all groups can change the membership. Here the meta leader never receives the data
 /// group's entries, so it cannot lead both, and does not know which node has won that group's last election.
 #[test]
 fn live_16_a_meta_leader_yields_although_it_does_not_know_the_data_leader() {

@@ -70,6 +70,7 @@ async fn proofs_remain_valid_after_a_partition_moves() {
     assert!(rebuilt.contains(&format!("Group {id}: {} was rebuilt", voters[2])), "{rebuilt}");
 }
 
+/// LIVE-17
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn live_17_a_new_partition_is_sealed_after_its_sweep() {
     /// Each step of a sweep removes up to 1,024 keys, and adds a leaf to the chain. The sweep outlasts the second

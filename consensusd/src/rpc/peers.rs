@@ -230,8 +230,8 @@ impl EntryAges {
     pub fn forget(&mut self, group: GroupId) {
         self.samples.remove(&group);
     }
-    /// LIVE-18: whether a follower with match index `matched` has nearly all of the log of a group that this node leads.
-    /// A transfer succeeds only once the target has the whole log, and a failed transfer blocks the leader.
+    /// LIVE-18: whether a follower with match index `matched` has nearly all of the log of a group that this node
+    /// leads. A transfer succeeds only once the target has the whole log, and a failed transfer blocks the leader.
     pub fn is_caught_up(&self, group: GroupId, matched: Option<u64>, last: Option<u64>, now: u64) -> bool {
         let lag = self.lag(group, matched, now);
         // For a follower that is behind the first sample, the lag is only a lower bound.

@@ -307,8 +307,8 @@ impl<'a> LeaderPolicy<'a> {
         true
     }
 
-    /// Transfers the meta group to the data group's leader. LIVE-16: a replica that does not hear from that leader cannot
-    /// know it, so the next voter takes over, and the data group follows that voter.
+    /// Transfers the meta group to the data group's leader. LIVE-16: a replica that does not hear from that leader
+    /// cannot know it, so the next voter takes over, and the data group follows that voter.
     pub(super) fn follow_data(&self, now: u64) {
         let Some(data) = self.groups.common().find(|replica| !replica.raft().is_leader()) else {
             return;

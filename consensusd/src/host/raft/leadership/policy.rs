@@ -11,6 +11,7 @@ use crate::rt;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, ReplicaId};
 use mareedb_planted::planted;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of maximum election timeouts without a leader after which a quarantined node campaigns.
@@ -59,6 +60,18 @@ fn best_common_candidate<'a>(groups: impl Iterator<Item = &'a Candidates> + Clon
         Some((are_caught_up, have_correct_clock, matched, *node))
     });
     eligible.max().map(|(.., node)| node)
+}
+
+/// Returns the best candidate of one partition. Those that have caught up share the partitions evenly. Among the
+/// others, the one with the longest log is the most likely to take over in time.
+fn best_partition_candidate<'a>(
+    candidates: &'a Candidates,
+    transfer_counts: &BTreeMap<NodeId, usize>,
+) -> Option<(&'a NodeId, &'a Candidate)> {
+    candidates.iter().min_by_key(|(node, it)| {
+        let progress = Reverse(it.matched.filter(|_| !it.is_caught_up));
+        (!it.is_caught_up, !it.has_correct_clock, progress, transfer_counts.get(node).copied())
+    })
 }
 
 /// Returns the first candidate with a correct clock whose id follows `me`, wrapping around. Nodes that pass leadership
@@ -270,12 +283,7 @@ impl<'a> LeaderPolicy<'a> {
         }
         let mut transfer_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
         for (replica, candidates) in &partitions {
-            let rank = |(node, it): &(&NodeId, &Candidate)| {
-                (!it.is_caught_up, !it.has_correct_clock, transfer_counts.get(node).copied())
-            };
-            let Some((node, candidate)) = candidates.iter().min_by_key(rank) else {
-                continue;
-            };
+            let Some((node, candidate)) = best_partition_candidate(candidates, &transfer_counts) else { continue };
             *transfer_counts.entry(*node).or_default() += 1;
             names.insert(candidate.name.clone());
             start_transfer(replica, candidate.replica);
@@ -342,6 +350,14 @@ mod tests {
                 (NodeId(*node), candidate)
             })
             .collect()
+    }
+
+    #[test]
+    fn partitions_are_spread_over_current_followers_or_go_to_the_longest_log() {
+        let transfer_counts = BTreeMap::from([(NodeId(2), 1)]);
+        let best = |of: &[_]| best_partition_candidate(&candidates(of), &transfer_counts).map(|(node, _)| node.0);
+        assert_eq!(best(&[(1, false, true, 99), (2, true, true, 100), (3, true, true, 98)]), Some(3));
+        assert_eq!(best(&[(1, false, true, 10), (2, false, true, 90), (3, false, true, 20)]), Some(2));
     }
 
     #[test]

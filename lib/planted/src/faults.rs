@@ -288,6 +288,8 @@ faults! {
     HoldNeverExpires,
     HoldNotRenewed,
     IdempotencyKeyDropped,
+    /// A group without writes keeps its expired idempotency keys (LIVE-19).
+    IdleIdempotencyKeysKept,
     ImportMissesDeletion,
     IndexDatedOnArrival,
     InitialMemberIsAlone,

@@ -301,7 +301,7 @@ pub struct ReplicaStatus {
     pub revision: Revision,
     /// The expiry clock at `revision`.
     pub clock_ms: u64,
-    /// The expiry clock time at which a key or lease may next be due, or `None` if nothing can expire.
+    /// The expiry clock time at which something may next be due, or `None` if nothing can expire.
     pub due_ms: Option<u64>,
     /// Number of leases.
     pub leases: u64,

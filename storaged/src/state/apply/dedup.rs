@@ -16,7 +16,9 @@ use crate::state::records::{self, IdempotencyRecord, NEVER, Session, StateRecord
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_config::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
-use mareedb_ipc::wire::stable::command::{IdempotencyKey, MONOTONIC_LEVEL, Outcome, SessionRef, Txn};
+use mareedb_ipc::wire::stable::command::{
+    Command, IdempotencyKey, MONOTONIC_LEVEL, Op, Outcome, SCALE_LEVEL, SessionRef, Txn,
+};
 use mareedb_ipc::wire::{NodeId, RandomId, encode};
 use mareedb_planted::planted;
 use mareedb_trust::hash::sha256;
@@ -24,6 +26,11 @@ use mareedb_trust::hash::sha256;
 /// Maximum number of expired idempotency keys that one entry removes. It exceeds one so that keys are removed faster
 /// than they are added, and a command hits the key limit only when that many keys are live.
 const EXPIRY_BATCH_SIZE: usize = 64;
+/// The same limit for an entry that only expires things, from [`SCALE_LEVEL`]. An idle group with at least this many
+/// keys gets such entries.
+const IDLE_EXPIRY_BATCH_SIZE: usize = 1_024;
+/// Logged time for which expired keys are left to the entries of clients, so that a busy group needs no others.
+const IDLE_EXPIRY_DELAY_MS: u64 = 5_000;
 /// Logged time for which expired keys may linger while the key limit is not reached, so that one scan removes many of
 /// them.
 const EXPIRY_SLACK_MS: u64 = 1_000;
@@ -150,7 +157,28 @@ pub(super) fn expire_sessions(batch: &mut Batch, context: &ApplyContext) {
     }
 }
 
-pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(), StoreError> {
+/// LIVE-19: returns the logged time until the group needs an entry to remove expired idempotency keys, or `None` if it
+/// has too few. Each partition inherits all keys of its parent, and may never be written to.
+pub(in crate::state) fn ms_until_expiry(state: &StateRecord) -> Option<u64> {
+    planted!(IdleIdempotencyKeysKept => return None);
+    let due = state.next_expiry.saturating_add(state.rules.idempotency_ttl_ms + IDLE_EXPIRY_DELAY_MS);
+    (state.idempotency_keys >= IDLE_EXPIRY_BATCH_SIZE as u64 && !state.partition.is_frozen())
+        .then(|| due.saturating_sub(state.logged_ms))
+}
+
+/// Returns the number of expired idempotency keys that the entry of `command` may remove.
+fn expiry_batch_size(state: &StateRecord, command: &Command) -> usize {
+    match command {
+        Command::Write { txn, .. } | Command::WriteBy { txn, .. } | Command::WriteAfter { txn, .. }
+            if state.level >= SCALE_LEVEL && matches!(txn.success[..], [Op::ExpireDue]) =>
+        {
+            IDLE_EXPIRY_BATCH_SIZE
+        }
+        _ => EXPIRY_BATCH_SIZE,
+    }
+}
+
+pub(super) fn expire_keys(batch: &mut Batch, command: &Command, context: &ApplyContext) -> Result<(), StoreError> {
     let cutoff = context.logged_ms.saturating_sub(context.rules.idempotency_ttl_ms);
     // The only effect of lingering expired keys is that they count towards the limit.
     let full = batch.state.idempotency_keys >= context.rules.idempotency_keys_max;
@@ -161,14 +189,15 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
     }
     // Resume where the last scan stopped, because skipping tombstones is slow.
     let from = keys::expiry(batch.state.expired, "");
-    let old = batch.range(from, after_prefix(b"e"), EXPIRY_BATCH_SIZE + 1)?;
+    let batch_size = expiry_batch_size(&batch.state, command);
+    let old = batch.range(from, after_prefix(b"e"), batch_size + 1)?;
     let mut next = None;
     let mut last = cutoff;
     let (mut still_signed, mut slots_in_use) = (Vec::new(), Vec::new());
     for (count, (key, _)) in old.into_iter().enumerate() {
         let (at, name) = keys::parse_expiry(&key)
             .ok_or_else(|| StoreError::Damaged("invalid expiry record of an idempotency key".into()))?;
-        if at >= cutoff || count == EXPIRY_BATCH_SIZE {
+        if at >= cutoff || count == batch_size {
             next = Some(at);
             break;
         }
@@ -177,6 +206,7 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
         match batch.read::<IdempotencyRecord>(&record)? {
             Some(live) if live.sequence.is_some() && live.at >= cutoff => slots_in_use.push((name.to_owned(), live.at)),
             Some(live) if live.sequence.is_some() || live.at == at => {
+                batch.superseded_bytes += (key.len() + record.len() + live.outcome.len()) as u64;
                 batch.remove(record)?;
                 count_key(&mut batch.state, live.fingerprint, -1);
                 if let Some(until) = signature_valid_until(batch, name, at, context)? {

@@ -10,7 +10,7 @@ mod abandoned_restore;
 pub(super) mod batch;
 mod bulk_delete;
 mod closed_keys;
-mod dedup;
+pub(super) mod dedup;
 pub(super) mod elections;
 pub(super) mod etcd;
 pub(super) mod expiry;
@@ -154,7 +154,7 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
                 }
             }
             if !batch.state.partition.is_frozen() {
-                dedup::expire_keys(batch, &context)?;
+                dedup::expire_keys(batch, &command, &context)?;
             }
             two_phase::expire(batch)?;
             let mut kind = if is_write(&command) { Kind::Write } else { Kind::Other };

@@ -3,6 +3,7 @@
 
 use super::Store;
 use super::lease_queries::{ITEM_OVERHEAD_BYTES, ending_leases, lease, lease_items, lease_keys, leases, shared_lease};
+use crate::state::apply::dedup;
 use crate::state::error::StoreError;
 use crate::state::keys::bound_bytes_max;
 use crate::state::read::changes;
@@ -65,6 +66,7 @@ impl Store {
         let expiring = replicas.filter(|replica| {
             !replica.integrity.is_quarantined()
                 && (replica.with_state(|state| state.extension.due_pairs + state.extension.leases > 0)
+                    || replica.with_state(dedup::ms_until_expiry).is_some()
                     || replica.awaits_history())
         });
         // Omit the prefixes: the caller does not need them, and there may be a thousand groups.
@@ -176,13 +178,15 @@ pub(in crate::state) fn status(replica: &Replica, view: &View) -> ReplicaStatus 
     replica.with_state(|state| {
         let extension = &state.extension;
         let retained = extension.retained.iter();
+        let due_ms = (extension.due_pairs > 0)
+            .then_some(extension.due_ms)
+            .or(awaits_history.then_some(extension.clock_ms + state.rules.history_ms));
+        let idempotency_due_ms = dedup::ms_until_expiry(state).map(|ms| extension.clock_ms.saturating_add(ms));
         ReplicaStatus {
             level: state.level,
             revision: view.state.clock,
             clock_ms: extension.clock_ms,
-            due_ms: (extension.due_pairs > 0)
-                .then_some(extension.due_ms)
-                .or(awaits_history.then_some(extension.clock_ms + state.rules.history_ms)),
+            due_ms: due_ms.into_iter().chain(idempotency_due_ms).min(),
             leases: extension.leases,
             is_restoring: view.state.is_restoring,
             oldest: view.state.oldest,

@@ -8,6 +8,7 @@ use mareedb_ipc::wire::stable::command::{
 };
 use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest};
+use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::stable::partition::Split;
 use mareedb_ipc::wire::stable::partition::SplitRejection;
@@ -127,6 +128,47 @@ fn child_is_identical_if_cloned_immediately_after_a_crash_or_from_a_snapshot() {
     }
     copy(&late, &learner, CHILD);
     assert!(learner.clone_from_parent(CHILD, PARENT).is_ok() && learner.digest(CHILD) == early.digest(CHILD));
+}
+
+#[test]
+fn live_19_an_idle_partition_removes_the_idempotency_keys_that_it_inherited() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let write = |sequence, idempotency, op: Op| Command::Write {
+        origin: SessionRef { session: RandomId(1), sequence, low_water: sequence },
+        epoch: 1,
+        idempotency,
+        txn: op.into(),
+    };
+    let delete = |at| {
+        let idempotency = IdempotencyKey { key: format!("{at:0250}"), fingerprint: 0 };
+        write(at, Some(idempotency), Op::Delete { key: "missing".into() })
+    };
+    apply(&store, PARENT, 0, [Command::Raise { level: LEVEL }, OPEN].into_iter().chain((1..=6_144).map(delete)));
+    let split = Split { at: "n".into(), child: CHILD, members: "m".into() };
+    apply(&store, PARENT, 0, [Command::BeginSplit(Box::new(split))]);
+    let remaining_ms = |group| {
+        let query = LocalQuery { group, epoch: 0, min_index: 0, kind: LocalQueryKind::Expiring };
+        let Ok(LocalQueryResponse::Expiring(all)) = store.local_query(&query, 1 << 20) else { panic!() };
+        let (_, status) = all.into_iter().find(|it| it.0 == group)?;
+        Some(status.due_ms? - status.clock_ms)
+    };
+    assert_eq!(remaining_ms(PARENT), None, "no entry can remove a key during the split");
+    store.clone_from_parent(CHILD, PARENT).unwrap();
+    apply(&store, CHILD, 0, [OPEN]);
+
+    let child = store.replica(CHILD).unwrap();
+    let is_cleanup_pending = || child.cleanup.lock().is_pending(child.disk_bytes());
+    assert!(!is_cleanup_pending());
+    let mut elapsed_ms = remaining_ms(CHILD).expect("the partition does not ask for an entry");
+    assert!(elapsed_ms > Rules::default().idempotency_ttl_ms);
+    for sequence in 1..=6 {
+        assert_eq!(remaining_ms(CHILD), Some(elapsed_ms));
+        apply(&store, CHILD, u32::try_from(elapsed_ms).unwrap(), [write(sequence, None, Op::ExpireDue)]);
+        elapsed_ms = 0;
+    }
+    assert_eq!(child.with_state(|state| state.idempotency_keys), 0);
+    assert!(is_cleanup_pending() && remaining_ms(CHILD) != Some(0));
 }
 
 #[test]

@@ -43,6 +43,9 @@ const MEMBERSHIP_CHANGE_NODES_MIN: u8 = 3;
 /// Size of a disk for each megabyte of initial data. A rebuild needs room for the old files, a copy and compactions.
 const IMAGE_BYTES_PER_MB: u64 = 5_000_000;
 const IMAGE_BYTES_MIN: u64 = 1 << 30;
+/// Extra size with partitions. Each of about 150 inherits its parent's TamperLock leaves, of which there are up to
+/// 10 MB, and a node reserves as much again for compactions.
+const IMAGE_BYTES_FOR_LEAVES: u64 = 3 << 30;
 /// File name of a node's disk image, which is stored next to its configuration.
 const IMAGE: &str = "disk.image";
 
@@ -185,7 +188,8 @@ impl TestCluster {
         for mut node in prepared.nodes {
             if setup.disks {
                 let image = node.config.with_file_name(IMAGE);
-                let bytes = IMAGE_BYTES_MIN + u64::from(setup.fill_mb) * IMAGE_BYTES_PER_MB;
+                let leaves = if setup.has_partitions { IMAGE_BYTES_FOR_LEAVES } else { 0 };
+                let bytes = IMAGE_BYTES_MIN + leaves + u64::from(setup.fill_mb) * IMAGE_BYTES_PER_MB;
                 disks.push(Disk::sized(&image, &node.data, bytes).map_err(to_text)?);
             }
             if !setup.has_partitions {

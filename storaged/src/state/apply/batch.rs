@@ -63,6 +63,8 @@ pub(crate) struct Batch<'a> {
     pub(crate) superseded_bytes: u64,
     /// The part of `superseded_bytes` that was copied for retained prefixes.
     pub(crate) retained_bytes: u64,
+    /// The size of the removed idempotency keys and their outcomes, which have no history.
+    pub(crate) expired_bytes: u64,
     savepoint: Option<Savepoint>,
     /// Leaves that are appended to the chain in `state` when the batch finishes.
     pub(super) new_leaves: NewLeaves,
@@ -97,6 +99,8 @@ pub(crate) struct FinishedBatch {
     pub(crate) superseded_bytes: u64,
     /// The part of `superseded_bytes` that was copied for retained prefixes.
     pub(crate) retained_bytes: u64,
+    /// The size of the removed idempotency keys and their outcomes, which have no history.
+    pub(crate) expired_bytes: u64,
     /// The leaves and hashes appended to the chain.
     pub(crate) added: ChainDelta,
 }
@@ -122,6 +126,7 @@ impl<'a> Batch<'a> {
             outcome_bytes: 0,
             superseded_bytes: 0,
             retained_bytes: 0,
+            expired_bytes: 0,
             copies: BTreeSet::new(),
             savepoint: None,
             spilled: None,
@@ -523,6 +528,7 @@ impl<'a> Batch<'a> {
             outcome_bytes: self.outcome_bytes,
             superseded_bytes: self.superseded_bytes,
             retained_bytes: self.retained_bytes,
+            expired_bytes: self.expired_bytes,
             added: added.unwrap_or_default(),
         }
     }

@@ -29,6 +29,8 @@ const EXPIRY_BATCH_SIZE: usize = 64;
 /// The same limit for an entry that only expires things, from [`SCALE_LEVEL`]. An idle group with at least this many
 /// keys gets such entries.
 const IDLE_EXPIRY_BATCH_SIZE: usize = 1_024;
+/// Size of the removed keys and outcomes from which such an entry removes no more keys than any other.
+const IDLE_EXPIRY_BYTES: u64 = 4 << 20;
 /// Logged time for which expired keys are left to the entries of clients, so that a busy group needs no others.
 const IDLE_EXPIRY_DELAY_MS: u64 = 5_000;
 /// Logged time for which expired keys may linger while the key limit is not reached, so that one scan removes many of
@@ -192,12 +194,12 @@ pub(super) fn expire_keys(batch: &mut Batch, command: &Command, context: &ApplyC
     let batch_size = expiry_batch_size(&batch.state, command);
     let old = batch.range(from, after_prefix(b"e"), batch_size + 1)?;
     let mut next = None;
-    let mut last = cutoff;
+    let (mut last, mut bytes) = (cutoff, 0);
     let (mut still_signed, mut slots_in_use) = (Vec::new(), Vec::new());
     for (count, (key, _)) in old.into_iter().enumerate() {
         let (at, name) = keys::parse_expiry(&key)
             .ok_or_else(|| StoreError::Damaged("invalid expiry record of an idempotency key".into()))?;
-        if at >= cutoff || count == batch_size {
+        if at >= cutoff || count == batch_size || count >= EXPIRY_BATCH_SIZE && bytes >= IDLE_EXPIRY_BYTES {
             next = Some(at);
             break;
         }
@@ -206,7 +208,7 @@ pub(super) fn expire_keys(batch: &mut Batch, command: &Command, context: &ApplyC
         match batch.read::<IdempotencyRecord>(&record)? {
             Some(live) if live.sequence.is_some() && live.at >= cutoff => slots_in_use.push((name.to_owned(), live.at)),
             Some(live) if live.sequence.is_some() || live.at == at => {
-                batch.superseded_bytes += (key.len() + record.len() + live.outcome.len()) as u64;
+                bytes += (key.len() + record.len() + live.outcome.len()) as u64;
                 batch.remove(record)?;
                 count_key(&mut batch.state, live.fingerprint, -1);
                 if let Some(until) = signature_valid_until(batch, name, at, context)? {
@@ -218,6 +220,7 @@ pub(super) fn expire_keys(batch: &mut Batch, command: &Command, context: &ApplyC
         }
         batch.remove(key)?;
     }
+    batch.expired_bytes += bytes;
     // More may be due than one entry removes.
     batch.state.expired = match next {
         Some(next) if next < cutoff => last,
@@ -273,10 +276,14 @@ pub(super) fn restore_key(
     store_key(batch, key, &record, None)
 }
 
-/// Removes the `i` pair of an idempotency key. Its `e` pair expires as usual.
+/// Removes the `i` pair of an idempotency key. Its `e` pair expires as usual below [`SCALE_LEVEL`], or if it belongs to
+/// a slot that has been used again.
 pub(super) fn erase_key(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
     let record: IdempotencyRecord = records::read(raw)?;
     count_key(&mut batch.state, record.fingerprint, -1);
+    if batch.state.level >= SCALE_LEVEL {
+        batch.remove(keys::expiry(record.at, &String::from_utf8_lossy(&key[1..])))?;
+    }
     batch.remove(key.to_vec())
 }
 

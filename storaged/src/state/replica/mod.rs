@@ -353,6 +353,9 @@ impl Replica {
             if finished.superseded_bytes > 0 {
                 self.cleanup.lock().add(finished.superseded_bytes, finished.retained_bytes, self.newest_revision());
             }
+            if finished.expired_bytes > 0 {
+                self.cleanup.lock().add_expired(finished.expired_bytes);
+            }
             if has_cleared || has_swept {
                 self.tree.values().reset_usage();
                 self.request_cleanup();

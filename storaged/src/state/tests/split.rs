@@ -55,15 +55,19 @@ fn apply(store: &Store, group: GroupId, elapsed_ms: u32, commands: impl IntoIter
     decode(&store.apply(group, &entries, 0).unwrap().pop().unwrap().1).unwrap()
 }
 
-/// Returns a put command. The value is large if `sequence` is odd.
-fn put(sequence: u64, key: &str) -> Command {
+fn write(sequence: u64, idempotency_key: Option<String>, op: Op) -> Command {
     Command::Write {
         origin: SessionRef { session: RandomId(1), sequence, low_water: sequence },
         epoch: 1,
-        idempotency: Some(IdempotencyKey { key: sequence.to_string(), fingerprint: 0 }),
-        txn: Op::Put { key: key.to_owned().into(), value: vec![7; 1 + usize::from(sequence % 2 == 1) * 100].into() }
-            .into(),
+        idempotency: idempotency_key.map(|key| IdempotencyKey { key, fingerprint: 0 }),
+        txn: op.into(),
     }
+}
+
+/// Returns a put command. The value is large if `sequence` is odd.
+fn put(sequence: u64, key: &str) -> Command {
+    let value = vec![7; 1 + usize::from(sequence % 2 == 1) * 100].into();
+    write(sequence, Some(sequence.to_string()), Op::Put { key: key.to_owned().into(), value })
 }
 
 /// Writes the keys 0001 to 2500, and splits them at 1200.
@@ -134,16 +138,7 @@ fn child_is_identical_if_cloned_immediately_after_a_crash_or_from_a_snapshot() {
 fn live_19_an_idle_partition_removes_the_idempotency_keys_that_it_inherited() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let write = |sequence, idempotency, op: Op| Command::Write {
-        origin: SessionRef { session: RandomId(1), sequence, low_water: sequence },
-        epoch: 1,
-        idempotency,
-        txn: op.into(),
-    };
-    let delete = |at| {
-        let idempotency = IdempotencyKey { key: format!("{at:0250}"), fingerprint: 0 };
-        write(at, Some(idempotency), Op::Delete { key: "missing".into() })
-    };
+    let delete = |at| write(at, Some(format!("{at:0250}")), Op::Delete { key: "missing".into() });
     apply(&store, PARENT, 0, [Command::Raise { level: LEVEL }, OPEN].into_iter().chain((1..=6_144).map(delete)));
     let split = Split { at: "n".into(), child: CHILD, members: "m".into() };
     apply(&store, PARENT, 0, [Command::BeginSplit(Box::new(split))]);
@@ -168,7 +163,21 @@ fn live_19_an_idle_partition_removes_the_idempotency_keys_that_it_inherited() {
         elapsed_ms = 0;
     }
     assert_eq!(child.with_state(|state| state.idempotency_keys), 0);
-    assert!(is_cleanup_pending() && remaining_ms(CHILD) != Some(0));
+    assert!(is_cleanup_pending());
+    assert_ne!(remaining_ms(CHILD), Some(0));
+}
+
+#[test]
+fn an_entry_removes_fewer_idempotency_keys_if_their_outcomes_are_large() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let large = write(1, None, Op::Put { key: "k".into(), value: vec![7; 50_000].into() });
+    let read = |at| write(at, Some(at.to_string()), Op::Get { key: "k".into() });
+    apply(&store, PARENT, 0, [Command::Raise { level: LEVEL }, OPEN, large].into_iter().chain((2..202).map(read)));
+    let elapsed_ms = u32::try_from(2 * Rules::default().idempotency_ttl_ms).unwrap();
+    apply(&store, PARENT, elapsed_ms, [write(202, None, Op::ExpireDue)]);
+    let removed = 200 - store.replica(PARENT).unwrap().with_state(|state| state.idempotency_keys);
+    assert_eq!(removed, (4_u64 << 20).div_ceil(50_000));
 }
 
 #[test]

@@ -105,6 +105,11 @@ impl Cleanup {
         }
     }
 
+    /// Counts bytes that were removed without entering the history.
+    pub(crate) fn add_expired(&mut self, bytes: u64) {
+        self.expired += bytes;
+    }
+
     /// Counts bytes that have expired from the history of a retained prefix.
     pub(super) fn release_retained(&mut self, bytes: u64) {
         self.retained = self.retained.saturating_sub(bytes);

@@ -26,9 +26,10 @@ use mareedb_trust::hash::sha256;
 /// Maximum number of expired idempotency keys that one entry removes. It exceeds one so that keys are removed faster
 /// than they are added, and a command hits the key limit only when that many keys are live.
 const EXPIRY_BATCH_SIZE: usize = 64;
-/// The same limit for an entry that only expires things, from [`SCALE_LEVEL`]. An idle group with at least this many
-/// keys gets such entries.
-const IDLE_EXPIRY_BATCH_SIZE: usize = 1_024;
+/// Number of idempotency keys from which an idle group gets entries that only expire things.
+const IDLE_EXPIRY_KEYS_MIN: u64 = 1_024;
+/// Maximum number of keys that such an entry removes, from [`SCALE_LEVEL`].
+const IDLE_EXPIRY_BATCH_SIZE: usize = 256;
 /// Size of the removed keys and outcomes from which such an entry removes no more keys than any other.
 const IDLE_EXPIRY_BYTES: u64 = 4 << 20;
 /// Logged time for which expired keys are left to the entries of clients, so that a busy group needs no others.
@@ -164,7 +165,7 @@ pub(super) fn expire_sessions(batch: &mut Batch, context: &ApplyContext) {
 pub(in crate::state) fn ms_until_expiry(state: &StateRecord) -> Option<u64> {
     planted!(IdleIdempotencyKeysKept => return None);
     let due = state.next_expiry.saturating_add(state.rules.idempotency_ttl_ms + IDLE_EXPIRY_DELAY_MS);
-    (state.idempotency_keys >= IDLE_EXPIRY_BATCH_SIZE as u64 && !state.partition.is_frozen())
+    (state.idempotency_keys >= IDLE_EXPIRY_KEYS_MIN && !state.partition.is_frozen())
         .then(|| due.saturating_sub(state.logged_ms))
 }
 

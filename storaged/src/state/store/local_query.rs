@@ -18,6 +18,9 @@ use mareedb_ipc::wire::stable::local_query::{
 
 /// Maximum size of a response with more than one item.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// Average time between a node's entries that remove expired idempotency keys. After many splits, all partitions have
+/// such keys at once, and removing them at full speed would leave no CPU time for clients.
+const IDEMPOTENCY_EXPIRY_GAP_MS: u64 = 25;
 
 impl Store {
     /// Executes a local query, limiting the response to fit a message of `message_bytes`. Returns
@@ -62,17 +65,25 @@ impl Store {
     }
 
     fn expiring(&self) -> LocalQueryResponse {
-        let replicas = self.all_replicas().into_iter();
-        let expiring = replicas.filter(|replica| {
-            !replica.integrity.is_quarantined()
-                && (replica.with_state(|state| state.extension.due_pairs + state.extension.leases > 0)
-                    || replica.with_state(dedup::ms_until_expiry).is_some()
-                    || replica.awaits_history())
-        });
-        // Omit the prefixes: the caller does not need them, and there may be a thousand groups.
-        let status =
-            |replica: &Replica| Some(ReplicaStatus { retained: Vec::new(), ..status(replica, &replica.view(0).ok()?) });
-        LocalQueryResponse::Expiring(expiring.filter_map(|replica| Some((replica.group, status(&replica)?))).collect())
+        let mut replicas = self.all_replicas();
+        replicas.retain(|replica| !replica.integrity.is_quarantined());
+        let overdue = replicas.iter().filter(|replica| replica.with_state(dedup::ms_until_expiry) == Some(0));
+        let gap_ms = IDEMPOTENCY_EXPIRY_GAP_MS * overdue.count() as u64;
+        let status_if_expiring = |replica: &Replica| {
+            let idempotency_ms = replica.with_state(dedup::ms_until_expiry).map(|ms| ms.max(gap_ms));
+            let is_expiring = idempotency_ms.is_some()
+                || replica.with_state(|state| state.extension.due_pairs + state.extension.leases > 0)
+                || replica.awaits_history();
+            if !is_expiring {
+                return None;
+            }
+            let status = status(replica, &replica.view(0).ok()?);
+            let idempotency_due_ms = idempotency_ms.map(|ms| status.clock_ms.saturating_add(ms));
+            let due_ms = status.due_ms.into_iter().chain(idempotency_due_ms).min();
+            // Omit the prefixes: the caller does not need them, and there may be a thousand groups.
+            Some((replica.group, ReplicaStatus { due_ms, retained: Vec::new(), ..status }))
+        };
+        LocalQueryResponse::Expiring(replicas.iter().filter_map(|replica| status_if_expiring(replica)).collect())
     }
 
     /// Executes a local query on one replica. The inner error is a rejection of the query.
@@ -178,15 +189,13 @@ pub(in crate::state) fn status(replica: &Replica, view: &View) -> ReplicaStatus 
     replica.with_state(|state| {
         let extension = &state.extension;
         let retained = extension.retained.iter();
-        let due_ms = (extension.due_pairs > 0)
-            .then_some(extension.due_ms)
-            .or(awaits_history.then_some(extension.clock_ms + state.rules.history_ms));
-        let idempotency_due_ms = dedup::ms_until_expiry(state).map(|ms| extension.clock_ms.saturating_add(ms));
         ReplicaStatus {
             level: state.level,
             revision: view.state.clock,
             clock_ms: extension.clock_ms,
-            due_ms: due_ms.into_iter().chain(idempotency_due_ms).min(),
+            due_ms: (extension.due_pairs > 0)
+                .then_some(extension.due_ms)
+                .or(awaits_history.then_some(extension.clock_ms + state.rules.history_ms)),
             leases: extension.leases,
             is_restoring: view.state.is_restoring,
             oldest: view.state.oldest,

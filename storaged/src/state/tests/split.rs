@@ -139,7 +139,7 @@ fn live_19_an_idle_partition_removes_the_idempotency_keys_that_it_inherited() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let delete = |at| write(at, Some(format!("{at:0250}")), Op::Delete { key: "missing".into() });
-    apply(&store, PARENT, 0, [Command::Raise { level: LEVEL }, OPEN].into_iter().chain((1..=6_144).map(delete)));
+    apply(&store, PARENT, 0, [Command::Raise { level: LEVEL }, OPEN].into_iter().chain((1..=7_168).map(delete)));
     let split = Split { at: "n".into(), child: CHILD, members: "m".into() };
     apply(&store, PARENT, 0, [Command::BeginSplit(Box::new(split))]);
     let remaining_ms = |group| {
@@ -155,16 +155,18 @@ fn live_19_an_idle_partition_removes_the_idempotency_keys_that_it_inherited() {
     let child = store.replica(CHILD).unwrap();
     let is_cleanup_pending = || child.cleanup.lock().is_pending(child.disk_bytes());
     assert!(!is_cleanup_pending());
-    let mut elapsed_ms = remaining_ms(CHILD).expect("the partition does not ask for an entry");
+    let elapsed_ms = remaining_ms(CHILD).expect("the partition does not ask for an entry");
     assert!(elapsed_ms > Rules::default().idempotency_ttl_ms);
-    for sequence in 1..=6 {
-        assert_eq!(remaining_ms(CHILD), Some(elapsed_ms));
-        apply(&store, CHILD, u32::try_from(elapsed_ms).unwrap(), [write(sequence, None, Op::ExpireDue)]);
-        elapsed_ms = 0;
+    apply(&store, CHILD, u32::try_from(elapsed_ms).unwrap(), [write(1, None, Op::ExpireDue)]);
+    assert_eq!(remaining_ms(CHILD), Some(25));
+    apply(&store, PARENT, 1_000_000, [Command::EndSplit { child: CHILD }]);
+    for sequence in 2..=25 {
+        assert_eq!([PARENT, CHILD].map(remaining_ms), [Some(50); 2], "the groups share the node's time");
+        apply(&store, CHILD, 50, [write(sequence, None, Op::ExpireDue)]);
     }
-    assert_eq!(child.with_state(|state| state.idempotency_keys), 0);
+    assert_eq!(child.with_state(|state| state.idempotency_keys), 768);
     assert!(is_cleanup_pending());
-    assert_ne!(remaining_ms(CHILD), Some(0));
+    assert!(remaining_ms(CHILD).is_none_or(|ms| ms > 50));
 }
 
 #[test]

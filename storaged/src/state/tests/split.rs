@@ -134,6 +134,7 @@ fn child_is_identical_if_cloned_immediately_after_a_crash_or_from_a_snapshot() {
     assert!(learner.clone_from_parent(CHILD, PARENT).is_ok() && learner.digest(CHILD) == early.digest(CHILD));
 }
 
+/// LIVE-19: the test proposes the entries that the leader's gateway would.
 #[test]
 fn live_19_an_idle_partition_removes_the_idempotency_keys_that_it_inherited() {
     let dir = tempfile::tempdir().unwrap();

@@ -42,8 +42,9 @@ impl IntegrityChecker {
     pub(super) fn turn(&mut self, store: &Store) -> Result<bool, ExitReason> {
         let mut scrubbed = Ok(());
         if now().saturating_duration_since(self.last_scrub) >= INTERVAL {
-            self.last_scrub = now();
             scrubbed = store.scrub();
+            // The interval starts now, or a slow scrub would run again after each step of the seals.
+            self.last_scrub = now();
         }
         let sealed = store.compute_seals();
         let has_more = matches!(sealed, Ok(true));

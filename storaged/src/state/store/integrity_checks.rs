@@ -9,6 +9,8 @@ use std::sync::atomic::Ordering;
 
 /// Maximum number of replicas scrubbed per round. If there are more, they are visited round-robin.
 const SCRUBBED_MAX: usize = 32;
+/// Bytes per round, over all replicas, after which only modified files are read.
+const ROUND_BYTES: u64 = 32 << 20;
 
 impl Store {
     /// Runs one step of each seal computation. Returns whether steps remain. Blocks on disk I/O.
@@ -48,11 +50,12 @@ impl Store {
         #[cfg(feature = "faults")]
         self.poll_divergence_file();
         let mut replicas = self.all_replicas();
-        if replicas.len() > SCRUBBED_MAX {
-            let first = self.0.scrubbed.fetch_add(SCRUBBED_MAX, Ordering::Relaxed) % replicas.len();
-            replicas.rotate_left(first);
-            replicas.truncate(SCRUBBED_MAX);
-        }
+        // The first replica may use up the budget, so each round starts with another one.
+        let step = if replicas.len() > SCRUBBED_MAX { SCRUBBED_MAX } else { 1 };
+        let first = self.0.scrubbed.fetch_add(step, Ordering::Relaxed) % replicas.len().max(1);
+        replicas.rotate_left(first);
+        replicas.truncate(SCRUBBED_MAX);
+        let mut budget = ROUND_BYTES;
         for replica in replicas {
             if replica.integrity.is_quarantined() || replica.level() < CHAIN_LEVEL {
                 continue;
@@ -61,7 +64,7 @@ impl Store {
             if replica.integrity.has_peers() {
                 self.handle_check_result(&replica, tree.check_file_list())?;
             }
-            self.handle_check_result(&replica, tree.scrub())?;
+            self.handle_check_result(&replica, tree.scrub(&mut budget))?;
         }
         self.save_integrity()
     }

@@ -152,16 +152,34 @@ fn scrub_reports_a_missing_file_once_and_continues() {
     store.apply(GROUP, &log(0..400), u64::MAX).unwrap();
     store.flush(GROUP).unwrap();
     let replica = store.replica(GROUP).unwrap();
-    replica.tree().scrub().unwrap();
+    replica.tree().scrub(&mut (1 << 30)).unwrap();
     // The first two files are tables.
     let files: Vec<_> = replica.tree().files().into_iter().map(|file| replica.tree().path(file)).collect();
     std::fs::remove_file(&files[0]).unwrap();
     edit(&files[1]);
     for file in &files[..2] {
-        let found = replica.tree().scrub().unwrap_err().to_string();
+        let found = replica.tree().scrub(&mut (1 << 30)).unwrap_err().to_string();
         assert!(found.contains(file.to_str().unwrap()), "{found}");
     }
-    replica.tree().scrub().unwrap();
+    replica.tree().scrub(&mut (1 << 30)).unwrap();
+}
+
+#[test]
+fn scrub_reads_unmodified_files_only_within_its_budget() {
+    let dir = TempDir::new().unwrap();
+    drop(store_with_peers(dir.path()));
+    let store = store(dir.path());
+    let tree = store.replica(GROUP).unwrap().tree().clone();
+    let bytes_read = |budget| {
+        let mut left = budget;
+        tree.scrub(&mut left).unwrap();
+        budget - left
+    };
+    assert_eq!(bytes_read(0), 0);
+    assert!(bytes_read(1 << 30) >= 2 * tree.table_bytes(), "files were verified without a budget");
+    assert_eq!(bytes_read(1 << 30), 0);
+    edit(&tree.path(*tree.files().first().unwrap()));
+    assert!(tree.scrub(&mut 0).is_err(), "a modified file must not wait");
 }
 
 #[test]
@@ -182,9 +200,9 @@ fn value_file_deleted_from_a_closed_store_is_detected() {
             assert!(file.exists());
         }
         assert_eq!(store.verify_values(GROUP).unwrap().len(), 1);
-        let found = tree.scrub().unwrap_err().to_string();
+        let found = tree.scrub(&mut (1 << 30)).unwrap_err().to_string();
         assert!(found.contains(file.to_str().unwrap()), "{found}");
-        tree.scrub().unwrap();
+        tree.scrub(&mut (1 << 30)).unwrap();
     }
 }
 

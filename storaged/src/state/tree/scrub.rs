@@ -16,8 +16,6 @@ use std::time::{Duration, Instant};
 
 /// Interval at which an unchanged file is verified again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(86_400);
-/// Bytes per round after which only modified files are read.
-const ROUND_BYTES: u64 = 32 << 20;
 /// Maximum number of files whose metadata is checked per round.
 const ROUND_FILES: usize = 512;
 
@@ -117,25 +115,25 @@ impl Tree {
         })
     }
 
-    /// Verifies the files that are due. Blocks on disk I/O.
+    /// Verifies the files that are due, and subtracts the bytes read from `budget`. Once that is 0, only modified files
+    /// are read. Blocks on disk I/O.
     ///
     /// # Errors
     /// Returns an error if a file is damaged or cannot be read. That file is due again only when it changes, or after a
     /// day.
-    pub(crate) fn scrub(self: &Arc<Self>) -> Result<(), StoreError> {
+    pub(crate) fn scrub(self: &Arc<Self>, budget: &mut u64) -> Result<(), StoreError> {
         let files = self.files();
         let round = self.scrub_state().next_round();
-        let mut read_bytes = 0;
         for (file, last_check) in round {
             let stamp = Stamp::of(&self.path(file));
             let is_relinked = last_check.and_then(|(previous, _)| Some(stamp?.is_relinked(previous?))) == Some(true);
             let has_changed = !is_relinked && last_check.map_or(stamp.is_none(), |(previous, _)| previous != stamp);
             let is_due =
                 is_relinked || last_check.is_none_or(|(_, at)| now().saturating_duration_since(at) > RECHECK_INTERVAL);
-            if !(files.contains(&file) && (has_changed || is_due && read_bytes < ROUND_BYTES)) {
+            if !(files.contains(&file) && (has_changed || is_due && *budget > 0)) {
                 continue;
             }
-            read_bytes += stamp.map_or(0, |stamp| stamp.bytes);
+            *budget = budget.saturating_sub(stamp.map_or(0, |stamp| stamp.bytes));
             let checked = self.check_file(file);
             if let Some(last_check) = self.scrub_state().files.get_mut(&file) {
                 *last_check = Some((stamp, now()));
@@ -145,14 +143,15 @@ impl Tree {
                 return checked;
             }
         }
-        self.search_missing_files(ROUND_BYTES.saturating_sub(read_bytes))
+        self.search_missing_files(budget)
     }
 
     /// Continues the search for missing value files. The search stops at the first one found.
-    fn search_missing_files(self: &Arc<Self>, bytes_max: u64) -> Result<(), StoreError> {
-        let Some(from) = self.scrub_state().search_cursor.take() else {
+    fn search_missing_files(self: &Arc<Self>, budget: &mut u64) -> Result<(), StoreError> {
+        let Some(from) = self.scrub_state().search_cursor.take_if(|_| *budget > 0) else {
             return Ok(());
         };
+        let bytes_max = std::mem::replace(budget, budget.saturating_sub(self.table_bytes()));
         let pin = self.pin();
         let (missing, next) = self.values().find_missing(from, bytes_max, pin.stored())?;
         missing.into_values().try_for_each(Err)?;

@@ -151,7 +151,7 @@ pub(super) async fn run_adopted_expiry(service: &LeaseService, interval: Duratio
     loop {
         let started = Instant::now();
         pass = Pass { missing_before: pass.missing, ..Pass::default() };
-        let all = if service.router.is_partitioned() { expiring(&service.router).await } else { Vec::new() };
+        let all = if service.router.is_partitioned() { expiring(&service.router).await.groups } else { Vec::new() };
         for (part, status) in all {
             let owns_leases = part.is_first() || part.group.is_etcd();
             if status.leases > 0
@@ -172,6 +172,7 @@ mod tests {
     use crate::router::tests::{TestNode, split_view, status_at};
     use mareedb_config::Config;
     use mareedb_ipc::wire::gateway::FromConsensus;
+    use mareedb_ipc::wire::stable::local_query::Expiries;
     use mareedb_ipc::wire::stable::shared_lease::LeaseStep;
     use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId, Revision};
 
@@ -212,7 +213,8 @@ mod tests {
         let expiry = node.serve_queries(run_adopted_expiry(&services.leases, Duration::ZERO), |_, query| {
             if matches!(query.kind, LocalQueryKind::Expiring) {
                 let groups = [FIRST_DATA_GROUP, ETCD_GROUP, GroupId(2)];
-                return Ok(LocalQueryResponse::Expiring(groups.map(|group| (group, status_at(1))).into()));
+                let groups = groups.map(|group| (group, status_at(1))).into();
+                return Ok(LocalQueryResponse::Expiries(Expiries { groups, ..Expiries::default() }));
             }
             sender.send(query.group).unwrap();
             Ok(LocalQueryResponse::Leases(Vec::new()))

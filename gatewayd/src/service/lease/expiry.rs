@@ -1,5 +1,6 @@
 //! Proposes the expiry of keys and leases in the partitions that this node leads.
 
+use super::idle_keys::IdleKeys;
 use super::{LeaseService, PROPOSAL_TIMEOUT, adopted, endings, narrowing};
 use crate::router::{PartitionRef, Router};
 use futures::StreamExt;
@@ -35,25 +36,37 @@ const REPORTS_RUNNING_MAX: usize = 4;
 /// In BFT mode, the extra delay of each node after the previous one, so that usually only one node proposes.
 const STAGGER: Duration = Duration::from_millis(150);
 
-/// Returns the partitions that this node leads and that contain expiring keys or leases.
-pub(super) async fn expiring(router: &Router) -> Vec<(PartitionRef, ReplicaStatus)> {
+/// The partitions that this node leads and in which something can expire.
+#[derive(Default)]
+pub(super) struct Expiring {
+    /// Those with expiring keys, leases or history.
+    pub(super) groups: Vec<(PartitionRef, ReplicaStatus)>,
+    /// Those with many idempotency keys, and the milliseconds until these have to be removed.
+    idempotency_ms: Vec<(PartitionRef, u64)>,
+}
+
+pub(super) async fn expiring(router: &Router) -> Expiring {
     let leads_some = |view: &Arc<mareedb_ipc::wire::view::ClusterView>| {
         view.bft.is_some() || view.groups.iter().any(|group| !group.id.is_meta() && group.leader == view.me.id)
     };
     let Some(view) = router.view().filter(|view| view.level >= WATCH_LEVEL && leads_some(view)) else {
-        return Vec::new();
+        return Expiring::default();
     };
     let (local_query, until) = (
         LocalQuery { group: FIRST_DATA_GROUP, epoch: 0, min_index: 0, kind: LocalQueryKind::Expiring },
         Instant::now() + PROPOSAL_TIMEOUT,
     );
-    let Ok(Ok(Ok(LocalQueryResponse::Expiring(all)))) =
+    let Ok(Ok(Ok(LocalQueryResponse::Expiries(all)))) =
         timeout_at(until, router.calls().local_query(local_query, until, false)).await
     else {
-        return Vec::new();
+        return Expiring::default();
     };
-    let led = all.into_iter().filter(|(group, status)| router.leads(*group) && !status.is_restoring);
-    led.filter_map(|(group, status)| Some((PartitionRef::of(view.group(group)?), status))).collect()
+    let led = |group| view.group(group).filter(|_| router.leads(group)).map(PartitionRef::of);
+    let groups = all.groups.into_iter().filter(|(_, status)| !status.is_restoring);
+    Expiring {
+        groups: groups.filter_map(|(group, status)| Some((led(group)?, status))).collect(),
+        idempotency_ms: all.idempotency_ms.into_iter().filter_map(|(group, ms)| Some((led(group)?, ms))).collect(),
+    }
 }
 
 /// Returns this node's delay relative to the first node that may propose an expiry.
@@ -154,11 +167,13 @@ fn ends_etcd_leases(router: &Router) -> bool {
 async fn poll_expiries(router: &Router, is_etcd: bool, expired: &Notify, reports: &mpsc::Sender<Vec<Item>>) {
     // Each partition's expiry clock and the time at which it reached that value.
     let mut clocks: BTreeMap<GroupId, (u64, Instant)> = BTreeMap::new();
+    let mut idle_keys = IdleKeys::default();
     loop {
-        let all = if is_etcd && !ends_etcd_leases(router) { Vec::new() } else { expiring(router).await };
+        let all = if is_etcd && !ends_etcd_leases(router) { Expiring::default() } else { expiring(router).await };
         let stagger = stagger(router);
-        let (mut next_poll, mut expiries) = (Instant::now() + POLL_INTERVAL, Vec::new());
-        for (part, status) in all.into_iter().filter(|(part, _)| part.group.is_etcd() == is_etcd) {
+        // The partitions that get an entry, each with its delay.
+        let (mut next_poll, mut due) = (Instant::now() + POLL_INTERVAL, Vec::new());
+        for (part, status) in all.groups.into_iter().filter(|(part, _)| part.group.is_etcd() == is_etcd) {
             planted!(ExpiryNotProposed => continue);
             let Some(due_ms) = status.due_ms else {
                 continue;
@@ -175,20 +190,31 @@ async fn poll_expiries(router: &Router, is_etcd: bool, expired: &Notify, reports
                 next_poll = next_poll.min(at);
                 continue;
             }
-            expiries.push(async move {
-                // Other entries keep advancing the clock without expiring anything, so stagger an overdue expiry here.
-                sleep(if remaining.is_zero() { stagger } else { Duration::ZERO }).await;
+            // Other entries keep advancing the clock without expiring anything, so stagger an overdue expiry here.
+            due.push((part, if remaining.is_zero() { stagger } else { Duration::ZERO }));
+        }
+        let with_keys = all.idempotency_ms.iter().filter(|(part, _)| part.group.is_etcd() == is_etcd);
+        idle_keys.update(with_keys.clone().map(|(part, ms)| (part.group, *ms)), Instant::now());
+        let idle = idle_keys.next(Instant::now());
+        if due.iter().all(|(part, _)| Some(part.group) != idle) {
+            let parts = with_keys.filter(|(part, _)| Some(part.group) == idle);
+            due.extend(parts.map(|(part, _)| (part.clone(), Duration::ZERO)));
+        }
+        if !due.is_empty() {
+            let expire = async |(part, delay)| {
+                sleep(delay).await;
                 expire_due(router, &part, |items| drop(reports.try_send(items))).await;
                 if part.is_first() {
                     expired.notify_one();
                 }
-            });
-        }
-        if !expiries.is_empty() {
-            join_all(expiries).await;
+            };
+            join_all(due.into_iter().map(expire)).await;
             next_poll = Instant::now() + EXPIRY_GAP;
         }
-        sleep_until(next_poll).await;
+        if idle.is_some() {
+            idle_keys.pause(Instant::now(), stagger);
+        }
+        sleep_until(idle_keys.paused_until(Instant::now()).map_or(next_poll, |end| end.min(next_poll))).await;
     }
 }
 

@@ -4,6 +4,7 @@ mod adopted;
 mod endings;
 mod expiry;
 mod first_keys;
+mod idle_keys;
 mod narrowing;
 mod renewal_check;
 mod renewals;

@@ -77,7 +77,7 @@ pub enum LocalQueryKind {
         backup: RandomId,
     },
     /// Returns the status of every data group on this node in which something can expire, regardless of the query's
-    /// group.
+    /// group. The response is [`LocalQueryResponse::Expiries`]. This query is never forwarded.
     Expiring,
     /// Returns the items attached to a lease, in key order and without values.
     LeaseItems {
@@ -358,7 +358,7 @@ pub enum LocalQueryResponse {
     Backup(Vec<Record>, Option<Bytes>),
     /// The response to [`LocalQueryKind::KeepBackup`].
     Done,
-    /// The response to [`LocalQueryKind::Expiring`].
+    /// The response to [`LocalQueryKind::Expiring`] in release 0.3.
     Expiring(Vec<(GroupId, ReplicaStatus)>),
     /// The response to [`LocalQueryKind::LeaseItems`], and whether more items remain.
     LeaseItems(Vec<Item>, bool),
@@ -374,6 +374,17 @@ pub enum LocalQueryResponse {
     SharedLeases(Vec<SharedLease>),
     /// The response to [`LocalQueryKind::IsUsed`].
     IsUsed(bool),
+    /// The response to [`LocalQueryKind::Expiring`].
+    Expiries(Expiries),
+}
+
+/// The groups in which something can expire.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expiries {
+    /// The groups with leases, keys with a TTL, or history whose disk space awaits its expiry.
+    pub groups: Vec<(GroupId, ReplicaStatus)>,
+    /// The groups with many idempotency keys, each with the logged milliseconds until it needs an entry to remove some.
+    pub idempotency_ms: Vec<(GroupId, u64)>,
 }
 
 /// An error from a [`LocalQuery`].

@@ -13,14 +13,11 @@ use mareedb_ipc::wire::stable::command::{PARTITION_LEVEL, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::etcd::ScanQuery;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{
-    LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse, ReplicaStatus,
+    Expiries, LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse, ReplicaStatus,
 };
 
 /// Maximum size of a response with more than one item.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// Average time between a node's entries that remove expired idempotency keys. After many splits, all partitions have
-/// such keys at once, and removing them at full speed would leave no CPU time for clients.
-const IDEMPOTENCY_EXPIRY_GAP_MS: u64 = 25;
 
 impl Store {
     /// Executes a local query, limiting the response to fit a message of `message_bytes`. Returns
@@ -67,23 +64,20 @@ impl Store {
     fn expiring(&self) -> LocalQueryResponse {
         let mut replicas = self.all_replicas();
         replicas.retain(|replica| !replica.integrity.is_quarantined());
-        let overdue = replicas.iter().filter(|replica| replica.with_state(dedup::ms_until_expiry) == Some(0));
-        let gap_ms = IDEMPOTENCY_EXPIRY_GAP_MS * overdue.count() as u64;
-        let status_if_expiring = |replica: &Replica| {
-            let idempotency_ms = replica.with_state(dedup::ms_until_expiry).map(|ms| ms.max(gap_ms));
-            let is_expiring = idempotency_ms.is_some()
-                || replica.with_state(|state| state.extension.due_pairs + state.extension.leases > 0)
-                || replica.awaits_history();
-            if !is_expiring {
-                return None;
-            }
-            let status = status(replica, &replica.view(0).ok()?);
-            let idempotency_due_ms = idempotency_ms.map(|ms| status.clock_ms.saturating_add(ms));
-            let due_ms = status.due_ms.into_iter().chain(idempotency_due_ms).min();
-            // Omit the prefixes: the caller does not need them, and there may be a thousand groups.
-            Some((replica.group, ReplicaStatus { due_ms, retained: Vec::new(), ..status }))
+        let expiring = replicas.iter().filter(|replica| {
+            replica.with_state(|state| state.extension.due_pairs + state.extension.leases > 0)
+                || replica.awaits_history()
+        });
+        // Omit the prefixes: the caller does not need them, and there may be a thousand groups.
+        let status =
+            |replica: &Replica| Some(ReplicaStatus { retained: Vec::new(), ..status(replica, &replica.view(0).ok()?) });
+        let idempotency_ms = |replica: &Replica| {
+            replica.with_state(|state| dedup::ms_until_expiry(state).filter(|_| !state.extension.is_restoring()))
         };
-        LocalQueryResponse::Expiring(replicas.iter().filter_map(|replica| status_if_expiring(replica)).collect())
+        LocalQueryResponse::Expiries(Expiries {
+            groups: expiring.filter_map(|it| Some((it.group, status(it)?))).collect(),
+            idempotency_ms: replicas.iter().filter_map(|it| Some((it.group, idempotency_ms(it)?))).collect(),
+        })
     }
 
     /// Executes a local query on one replica. The inner error is a rejection of the query.

@@ -145,9 +145,8 @@ fn live_19_an_idle_partition_removes_the_idempotency_keys_that_it_inherited() {
     apply(&store, PARENT, 0, [Command::BeginSplit(Box::new(split))]);
     let remaining_ms = |group| {
         let query = LocalQuery { group, epoch: 0, min_index: 0, kind: LocalQueryKind::Expiring };
-        let Ok(LocalQueryResponse::Expiring(all)) = store.local_query(&query, 1 << 20) else { panic!() };
-        let (_, status) = all.into_iter().find(|it| it.0 == group)?;
-        Some(status.due_ms? - status.clock_ms)
+        let Ok(LocalQueryResponse::Expiries(all)) = store.local_query(&query, 1 << 20) else { panic!() };
+        Some(all.idempotency_ms.into_iter().find(|it| it.0 == group)?.1)
     };
     assert_eq!(remaining_ms(PARENT), None, "no entry can remove a key during the split");
     store.clone_from_parent(CHILD, PARENT).unwrap();
@@ -159,15 +158,13 @@ fn live_19_an_idle_partition_removes_the_idempotency_keys_that_it_inherited() {
     let elapsed_ms = remaining_ms(CHILD).expect("the partition does not ask for an entry");
     assert!(elapsed_ms > Rules::default().idempotency_ttl_ms);
     apply(&store, CHILD, u32::try_from(elapsed_ms).unwrap(), [write(1, None, Op::ExpireDue)]);
-    assert_eq!(remaining_ms(CHILD), Some(25));
-    apply(&store, PARENT, 1_000_000, [Command::EndSplit { child: CHILD }]);
     for sequence in 2..=25 {
-        assert_eq!([PARENT, CHILD].map(remaining_ms), [Some(50); 2], "the groups share the node's time");
+        assert_eq!(remaining_ms(CHILD), Some(0));
         apply(&store, CHILD, 50, [write(sequence, None, Op::ExpireDue)]);
     }
     assert_eq!(child.with_state(|state| state.idempotency_keys), 768);
     assert!(is_cleanup_pending());
-    assert!(remaining_ms(CHILD).is_none_or(|ms| ms > 50));
+    assert_eq!(remaining_ms(CHILD), None);
 }
 
 #[test]

@@ -294,6 +294,13 @@ fn the_query_for_a_used_group() {
 }
 
 #[test]
+fn the_groups_in_which_something_can_expire() {
+    use super::local_query::{Expiries, LocalQueryResponse};
+    let expiries = Expiries { groups: Vec::new(), idempotency_ms: vec![(GroupId(2), 7)] };
+    assert_encodings(vec![(LocalQueryResponse::Expiries(expiries), "10 00 01 02 07")]);
+}
+
+#[test]
 fn etcd_requests_and_results() {
     use super::etcd::*;
     let span = Span { start: letter("a"), end: letter("b") };

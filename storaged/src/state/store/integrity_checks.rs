@@ -12,6 +12,16 @@ const SCRUBBED_MAX: usize = 32;
 /// Bytes per round, over all replicas, after which only modified files are read.
 const ROUND_BYTES: u64 = 32 << 20;
 
+/// Returns the replicas that a round scrubs. The first may use up the budget, so each of them comes first in turn.
+fn select_for_round<T>(replicas: &mut [T], round: usize) -> &[T] {
+    let chunks = replicas.len().div_ceil(SCRUBBED_MAX).max(1);
+    let Some(chunk) = replicas.chunks_mut(SCRUBBED_MAX).nth(round % chunks) else {
+        return &[];
+    };
+    chunk.rotate_left(round / chunks % chunk.len());
+    chunk
+}
+
 impl Store {
     /// Runs one step of each seal computation. Returns whether steps remain. Blocks on disk I/O.
     ///
@@ -50,21 +60,16 @@ impl Store {
         #[cfg(feature = "faults")]
         self.poll_divergence_file();
         let mut replicas = self.all_replicas();
-        // The first replica may use up the budget, so each round starts with another one.
-        let step = if replicas.len() > SCRUBBED_MAX { SCRUBBED_MAX } else { 1 };
-        let first = self.0.scrubbed.fetch_add(step, Ordering::Relaxed) % replicas.len().max(1);
-        replicas.rotate_left(first);
-        replicas.truncate(SCRUBBED_MAX);
         let mut budget = ROUND_BYTES;
-        for replica in replicas {
+        for replica in select_for_round(&mut replicas, self.0.scrubbed.fetch_add(1, Ordering::Relaxed)) {
             if replica.integrity.is_quarantined() || replica.level() < CHAIN_LEVEL {
                 continue;
             }
             let tree = replica.tree();
             if replica.integrity.has_peers() {
-                self.handle_check_result(&replica, tree.check_file_list())?;
+                self.handle_check_result(replica, tree.check_file_list())?;
             }
-            self.handle_check_result(&replica, tree.scrub(&mut budget))?;
+            self.handle_check_result(replica, tree.scrub(&mut budget))?;
         }
         self.save_integrity()
     }
@@ -83,6 +88,20 @@ impl Store {
                 Ok(None)
             }
             result => result.map(Some),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn each_replica_is_scrubbed_first_in_turn() {
+        for count in [0, 1, 5, 32, 33, 64, 100] {
+            let first = |round| select_for_round(&mut Vec::from_iter(0..count), round).first().copied();
+            assert_eq!((0..128).filter_map(first).collect::<BTreeSet<_>>().len(), count);
         }
     }
 }

@@ -71,7 +71,7 @@ struct Shared {
     /// Cloned trees of child partitions that are not in the manifest yet.
     clones: Mutex<BTreeMap<GroupId, split::ClonedTree>>,
     dropped: Mutex<Vec<lifecycle::Dropped>>,
-    /// The round-robin position of the scrub.
+    /// The number of rounds that the scrub has run.
     scrubbed: std::sync::atomic::AtomicUsize,
     /// See [`Store::take_space_changed`].
     reported_unflushed: std::sync::atomic::AtomicU64,

@@ -183,6 +183,24 @@ fn scrub_reads_unmodified_files_only_within_its_budget() {
 }
 
 #[test]
+fn scrub_tells_an_edit_from_a_new_link_while_a_file_waits_for_its_verification() {
+    let dir = TempDir::new().unwrap();
+    drop(store_with_peers(dir.path()));
+    let store = store(dir.path());
+    let tree = store.replica(GROUP).unwrap().tree().clone();
+    let (file, link) = (tree.path(*tree.files().first().unwrap()), dir.path().join("link"));
+    tree.scrub(&mut 0).unwrap();
+    edit(&file);
+    assert!(tree.scrub(&mut 0).is_err(), "the edit of an unverified file was missed");
+    // Each read of the damaged file would fail.
+    std::fs::hard_link(&file, &link).unwrap();
+    tree.scrub(&mut 0).unwrap();
+    std::fs::remove_file(&link).unwrap();
+    tree.scrub(&mut 0).unwrap();
+    assert!(tree.scrub(&mut (1 << 30)).is_err(), "the postponed verification was forgotten");
+}
+
+#[test]
 fn value_file_deleted_from_a_closed_store_is_detected() {
     // The loss must be detected even after a new file has reused the number.
     for is_number_reused in [false, true] {

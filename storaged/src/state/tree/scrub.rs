@@ -58,13 +58,14 @@ impl Stamp {
     }
 }
 
-/// A file's stamp at its last verification (`None` if it was missing), and the time of that verification.
-type LastCheck = (Option<Stamp>, Instant);
+/// A file's last known stamp (`None` if it was missing), and the time of its last verification (`None` if one has been
+/// postponed).
+type LastCheck = (Option<Stamp>, Option<Instant>);
 
 /// The scrub state of a tree's files.
 #[derive(Default)]
 pub(super) struct Scrub {
-    /// The last check of each file, or `None` if it has not been verified since startup.
+    /// The last check of each file, or `None` if no round has seen it since startup.
     files: BTreeMap<Content, Option<LastCheck>>,
     /// The next round starts after this file.
     last: Option<Content>,
@@ -87,7 +88,9 @@ impl Scrub {
         let files = tree.files();
         self.files.retain(|file, _| files.contains(file));
         for file in files {
-            self.files.entry(file).or_insert_with(|| Stamp::of(&tree.path(file)).map(|stamp| (Some(stamp), now())));
+            self.files
+                .entry(file)
+                .or_insert_with(|| Stamp::of(&tree.path(file)).map(|stamp| (Some(stamp), Some(now()))));
         }
     }
 
@@ -128,15 +131,17 @@ impl Tree {
             let stamp = Stamp::of(&self.path(file));
             let is_relinked = last_check.and_then(|(previous, _)| Some(stamp?.is_relinked(previous?))) == Some(true);
             let has_changed = !is_relinked && last_check.map_or(stamp.is_none(), |(previous, _)| previous != stamp);
-            let is_due =
-                is_relinked || last_check.is_none_or(|(_, at)| now().saturating_duration_since(at) > RECHECK_INTERVAL);
-            if !(files.contains(&file) && (has_changed || is_due && *budget > 0)) {
+            let verified_at = last_check.and_then(|(_, at)| at).filter(|_| !is_relinked);
+            let is_due = verified_at.is_none_or(|at| now().saturating_duration_since(at) > RECHECK_INTERVAL);
+            if !(files.contains(&file) && (has_changed || is_due)) {
                 continue;
             }
+            // The stamp of a postponed file is recorded too, so that an edit is still detected at once.
+            let is_read = has_changed || *budget > 0;
+            let checked = if is_read { self.check_file(file) } else { Ok(()) };
             *budget = budget.saturating_sub(stamp.map_or(0, |stamp| stamp.bytes));
-            let checked = self.check_file(file);
             if let Some(last_check) = self.scrub_state().files.get_mut(&file) {
-                *last_check = Some((stamp, now()));
+                *last_check = Some((stamp, is_read.then(now)));
             }
             // Ignore the error if a concurrent compaction has removed the file.
             if checked.is_err() && self.files().contains(&file) {

@@ -4,7 +4,7 @@
 //! then in each adopter. Only after that (LEASE-8) does one transaction delete its keys and end it (LEASE-11).
 
 use super::batch::Batch;
-use super::expiry::{self, add_due, live_lease, unschedule_check};
+use super::expiry::{self, add_due, forget_check, live_lease, unschedule_check};
 use super::two_phase::conflicts;
 use super::txn::Abort;
 use super::{closed_keys, expiry_elsewhere, expiry_targets};
@@ -23,7 +23,7 @@ use std::ops::Bound;
 
 /// The time of the `x` pair of a lease that waits for its adopters. The pair never becomes due, and serves as an index.
 pub(in crate::state) const ENDING_MS: u64 = NEVER - 1;
-/// Maximum number of inherited ending leases that one entry visits.
+/// Maximum number of inherited `x` pairs that one entry visits.
 const INHERITED_PER_ENTRY_MAX: usize = if cfg!(test) { 2 } else { 1_024 };
 
 fn is_long_ago(at: Revision, now: Revision) -> bool {
@@ -286,7 +286,7 @@ pub(super) fn remember_ended(batch: &mut Batch, id: u64, mut lease: Lease) -> Re
 
 /// Removes the next chunk of the `x` pairs of closed leases that a split has copied from the first partition. Returns
 /// `false` if there may be more.
-pub(super) fn drop_inherited(batch: &mut Batch) -> Result<bool, StoreError> {
+pub(super) fn drop_inherited_endings(batch: &mut Batch) -> Result<bool, StoreError> {
     if !batch.state.uses_tickets() || batch.state.partition.owns_leases() {
         return Ok(true);
     }
@@ -294,9 +294,35 @@ pub(super) fn drop_inherited(batch: &mut Batch) -> Result<bool, StoreError> {
     for (pair, _) in &pairs {
         let Some((_, Due::Lease(id))) = keys::parse_due(pair) else { continue };
         if let Some(lease) = batch.read::<Lease>(&keys::lease(id))? {
-            unschedule_check(batch, id, &lease);
-            batch.put(keys::lease(id), &Lease { check_ms: NEVER, ..lease })?;
+            forget_check(batch, id, lease)?;
         }
     }
     Ok(pairs.len() < INHERITED_PER_ENTRY_MAX)
+}
+
+/// Removes the next chunk of the `x` pairs of live leases that a split has copied from the first partition. They would
+/// keep the partition awake until their time. Returns `false` if there may be more.
+///
+/// It stops after a chunk with any other pair, which keeps the partition awake anyway. Each later pair is removed when it
+/// is due.
+pub(super) fn drop_inherited_checks(batch: &mut Batch) -> Result<bool, StoreError> {
+    let state = &batch.state;
+    if !state.uses_tickets() || state.partition.owns_leases() || state.extension.leases == 0 {
+        return Ok(true);
+    }
+    let pairs = batch.range(keys::due_from(state.extension.due_ms), after_prefix(b"x"), INHERITED_PER_ENTRY_MAX)?;
+    let (mut dropped, mut last_ms) = (0, 0);
+    for (pair, _) in &pairs {
+        let Some((at_ms, Due::Lease(id))) = keys::parse_due(pair) else { continue };
+        if let Some(lease) = batch.read::<Lease>(&keys::lease(id))?.filter(|lease| lease.has_expired.is_none()) {
+            forget_check(batch, id, lease)?;
+            (dropped, last_ms) = (dropped + 1, at_ms);
+        }
+    }
+    if dropped < INHERITED_PER_ENTRY_MAX {
+        return Ok(true);
+    }
+    // The next chunk then starts after the tombstones of the earlier ones.
+    batch.state.extension.due_ms = last_ms;
+    Ok(false)
 }

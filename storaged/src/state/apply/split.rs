@@ -160,14 +160,14 @@ pub(super) fn end(state: &mut StateRecord, child: GroupId) {
     state.partition.splitting.take_if(|splitting| splitting.child == child);
 }
 
-/// Removes the next chunk of the index of inherited closed leases, or of keys outside the range. Does nothing until the
-/// split has finished (PART-3).
+/// Removes the next chunk of the index of inherited closed leases, of keys outside the range, or of the checks of
+/// inherited live leases. Does nothing until the split has finished (PART-3).
 pub(super) fn sweep(batch: &mut Batch, range: &KeyRange) -> Result<(), StoreError> {
     let partition = &batch.state.partition;
     let Some(from) = partition.sweep_from.clone().filter(|_| partition.splitting.is_none()) else {
         return Ok(());
     };
-    if !shared_leases::drop_inherited(batch)? {
+    if !shared_leases::drop_inherited_endings(batch)? {
         return Ok(());
     }
     let is_below = from < range.start;
@@ -192,6 +192,9 @@ pub(super) fn sweep(batch: &mut Batch, range: &KeyRange) -> Result<(), StoreErro
         write::remove_foreign(batch, &key[1..], &raw)?;
     }
     let above = (is_below && !range.end.is_empty()).then(|| range.end.clone());
-    batch.state.partition.sweep_from = next.or(above);
+    let next = next.or(above);
+    if next.is_some() || shared_leases::drop_inherited_checks(batch)? {
+        batch.state.partition.sweep_from = next;
+    }
     Ok(())
 }

@@ -160,6 +160,12 @@ pub(in crate::state::apply) fn unschedule_check(batch: &mut Batch, id: u64, leas
     }
 }
 
+/// LEASE-6: stops checking a lease that this partition has inherited in a split, because it receives no renewals.
+pub(in crate::state::apply) fn forget_check(batch: &mut Batch, id: u64, lease: Lease) -> Result<(), StoreError> {
+    unschedule_check(batch, id, &lease);
+    batch.put(keys::lease(id), &Lease { check_ms: NEVER, ..lease })
+}
+
 /// Removes the `l` pair of a lease that has no keys.
 pub(in crate::state::apply) fn erase_lease(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
     let id = keys::parse_lease(key).ok_or_else(|| StoreError::Damaged("invalid lease key".into()))?;
@@ -379,10 +385,7 @@ pub(super) fn check_lease(batch: &mut Batch, id: u64, history_bytes_max: Option<
         return Ok(true);
     };
     if lease.has_expired.is_none() && !batch.state.partition.owns_leases() {
-        // LEASE-6: this partition inherited the lease in a split and does not receive its renewals.
-        unschedule_check(batch, id, &lease);
-        lease.check_ms = NEVER;
-        batch.put(keys::lease(id), &lease)?;
+        forget_check(batch, id, lease)?;
         return Ok(true);
     }
     // LEASE-1

@@ -13,8 +13,8 @@ pub(in crate::state) use clock::{lease_end_ms, remaining_ms};
 pub(super) use due_keys::{add_due, attach, detach, remove_due};
 pub(in crate::state) use leases::fill_lease_deadlines;
 pub(super) use leases::{
-    ADOPTED, add_lease, adopt, end_restored, erase_lease, expire_adopted, extend, for_new_version, grant, history_fits,
-    live_lease, on_new_leader, renew, revoke, unschedule_check,
+    ADOPTED, add_lease, adopt, end_restored, erase_lease, expire_adopted, extend, for_new_version, forget_check, grant,
+    history_fits, live_lease, on_new_leader, renew, revoke, unschedule_check,
 };
 
 use super::batch::Batch;

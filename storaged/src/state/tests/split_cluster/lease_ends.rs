@@ -71,6 +71,30 @@ fn lease_8_the_first_partition_knows_where_a_split_has_moved_the_keys_of_its_lea
 }
 
 #[test]
+fn a_swept_partition_needs_no_entries_for_the_leases_that_it_has_inherited() {
+    let mut node = Node::at_level(LEVEL);
+    let leases = [(); 5].map(|()| node.grant());
+    assert!(node.attach("x", leases[0], None));
+    for (key, ttl_ms) in [("a", 100), ("b", 100), ("n", 5_000)] {
+        let lifetime = KeyLifetime::Ttl(ttl_ms);
+        node.write(PARENT, Op::PutExpiring { key: key.into(), value: "v".into(), lifetime, on_expiry: None });
+    }
+    node.split();
+    for _ in 0..10 {
+        node.apply(PARENT, None, &Command::Sweep);
+        node.apply(CHILD, None, &Command::Sweep);
+    }
+    assert_eq!([PARENT, CHILD].map(|group| node.pairs(group, b"x")), [7, 1], "only the key with a TTL is checked");
+    assert!(node.pairs(CHILD, b"l") == 5 && node.get("x").is_some());
+    node.assert_consistent();
+
+    node.expire_after(CHILD, 6_000);
+    assert_eq!(node.get("n"), None);
+    let status = node.query(CHILD, LocalQueryKind::Status);
+    assert!(matches!(&status, LocalQueryResponse::Status(it) if it.due_ms.is_none()), "{status:?}");
+}
+
+#[test]
 fn closing_lists_the_keys_with_targets_first_and_says_where_it_has_stopped() {
     let mut node = Node::at_level(LEVEL);
     let leases = [(); 2].map(|()| node.grant());

@@ -10,11 +10,12 @@ use super::txn::Abort;
 use super::{closed_keys, expiry_elsewhere, expiry_targets};
 use crate::state::error::StoreError;
 use crate::state::keys::{self, Due};
-use crate::state::records::{Adopters, Lease, LeaseMarks, NEVER, Sharing, StateRecord};
+use crate::state::records::{self, Adopters, Lease, LeaseMarks, NEVER, Sharing, StateRecord};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{OpResult, Outcome};
+use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::stable::partition::BOUNDARY_BYTES_MAX;
 use mareedb_ipc::wire::stable::shared_lease::{ADOPTION_MS, Ending, LeaseStep};
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
@@ -23,7 +24,7 @@ use std::ops::Bound;
 
 /// The time of the `x` pair of a lease that waits for its adopters. The pair never becomes due, and serves as an index.
 pub(in crate::state) const ENDING_MS: u64 = NEVER - 1;
-/// Maximum number of inherited `x` pairs that one entry visits.
+/// Maximum number of leases that one sweep entry visits.
 const INHERITED_PER_ENTRY_MAX: usize = if cfg!(test) { 2 } else { 1_024 };
 
 fn is_long_ago(at: Revision, now: Revision) -> bool {
@@ -284,45 +285,25 @@ pub(super) fn remember_ended(batch: &mut Batch, id: u64, mut lease: Lease) -> Re
     Ok(true)
 }
 
-/// Removes the next chunk of the `x` pairs of closed leases that a split has copied from the first partition. Returns
-/// `false` if there may be more.
-pub(super) fn drop_inherited_endings(batch: &mut Batch) -> Result<bool, StoreError> {
+/// Visits the next chunk of the leases that a split has copied from the first partition, so that they do not keep this
+/// one awake. It releases those without keys here, and stops checking the others. Returns `false` if there may be more.
+pub(super) fn sweep_inherited(batch: &mut Batch, range: &KeyRange) -> Result<bool, StoreError> {
     if !batch.state.uses_tickets() || batch.state.partition.owns_leases() {
         return Ok(true);
     }
-    let pairs = batch.range(keys::due_from(ENDING_MS), after_prefix(b"x"), INHERITED_PER_ENTRY_MAX)?;
-    for (pair, _) in &pairs {
-        let Some((_, Due::Lease(id))) = keys::parse_due(pair) else { continue };
-        if let Some(lease) = batch.read::<Lease>(&keys::lease(id))? {
+    let from = keys::lease(batch.state.partition.lease_marks.unswept_from);
+    let pairs = batch.range(from, after_prefix(b"l"), INHERITED_PER_ENTRY_MAX)?;
+    let mut next = 0;
+    for (key, raw) in &pairs {
+        let id = keys::parse_lease(key).ok_or_else(|| StoreError::Damaged("invalid lease key".into()))?;
+        let lease: Lease = records::read(raw)?;
+        if lease.has_expired.is_none() && lease.ttl_ms != expiry::ADOPTED.ttl_ms {
             forget_check(batch, id, lease)?;
+            release(batch, &[id], &range.start, &range.end)?;
         }
+        next = id.saturating_add(1);
     }
-    Ok(pairs.len() < INHERITED_PER_ENTRY_MAX)
-}
-
-/// Removes the next chunk of the `x` pairs of live leases that a split has copied from the first partition. They would
-/// keep the partition awake until their time. Returns `false` if there may be more.
-///
-/// It stops after a chunk with any other pair, which keeps the partition awake anyway. Each later pair is removed when it
-/// is due.
-pub(super) fn drop_inherited_checks(batch: &mut Batch) -> Result<bool, StoreError> {
-    let state = &batch.state;
-    if !state.uses_tickets() || state.partition.owns_leases() || state.extension.leases == 0 {
-        return Ok(true);
-    }
-    let pairs = batch.range(keys::due_from(state.extension.due_ms), after_prefix(b"x"), INHERITED_PER_ENTRY_MAX)?;
-    let (mut dropped, mut last_ms) = (0, 0);
-    for (pair, _) in &pairs {
-        let Some((at_ms, Due::Lease(id))) = keys::parse_due(pair) else { continue };
-        if let Some(lease) = batch.read::<Lease>(&keys::lease(id))?.filter(|lease| lease.has_expired.is_none()) {
-            forget_check(batch, id, lease)?;
-            (dropped, last_ms) = (dropped + 1, at_ms);
-        }
-    }
-    if dropped < INHERITED_PER_ENTRY_MAX {
-        return Ok(true);
-    }
-    // The next chunk then starts after the tombstones of the earlier ones.
-    batch.state.extension.due_ms = last_ms;
-    Ok(false)
+    let is_done = pairs.len() < INHERITED_PER_ENTRY_MAX;
+    batch.state.partition.lease_marks.unswept_from = if is_done { 0 } else { next };
+    Ok(is_done)
 }

@@ -63,7 +63,7 @@ pub(super) fn begin(batch: &mut Batch, split: Split, range: &KeyRange) -> Result
             members: split.members,
             child_record: Bytes::new(),
         });
-        partition.sweep_from = Some(Bytes::new());
+        (partition.sweep_from, partition.lease_marks.unswept_from) = (Some(Bytes::new()), 0);
         // A restore must start before the first split, so that it knows all partitions to be empty.
         batch.state.extension.is_written = true;
     }
@@ -160,16 +160,13 @@ pub(super) fn end(state: &mut StateRecord, child: GroupId) {
     state.partition.splitting.take_if(|splitting| splitting.child == child);
 }
 
-/// Removes the next chunk of the index of inherited closed leases, of keys outside the range, or of the checks of
-/// inherited live leases. Does nothing until the split has finished (PART-3).
+/// Removes the next chunk of keys outside the range, and after the last one, of inherited leases. Does nothing until the
+/// split has finished (PART-3).
 pub(super) fn sweep(batch: &mut Batch, range: &KeyRange) -> Result<(), StoreError> {
     let partition = &batch.state.partition;
     let Some(from) = partition.sweep_from.clone().filter(|_| partition.splitting.is_none()) else {
         return Ok(());
     };
-    if !shared_leases::drop_inherited_endings(batch)? {
-        return Ok(());
-    }
     let is_below = from < range.start;
     let (from, to) = if is_below {
         (from, Bound::Excluded(keys::current(&range.start)))
@@ -193,7 +190,7 @@ pub(super) fn sweep(batch: &mut Batch, range: &KeyRange) -> Result<(), StoreErro
     }
     let above = (is_below && !range.end.is_empty()).then(|| range.end.clone());
     let next = next.or(above);
-    if next.is_some() || shared_leases::drop_inherited_checks(batch)? {
+    if next.is_some() || shared_leases::sweep_inherited(batch, range)? {
         batch.state.partition.sweep_from = next;
     }
     Ok(())

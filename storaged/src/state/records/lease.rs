@@ -60,6 +60,8 @@ pub(crate) struct LeaseMarks {
     pub(crate) resumed_at: Option<Revision>,
     /// Leases up to this id may have keys with `on_expiry` that predate format level 5, and so have no `j` pair.
     pub(crate) unindexed_max: u64,
+    /// The id at which a sweep resumes among the leases, or 0.
+    pub(crate) unswept_from: u64,
 }
 
 impl LeaseMarks {

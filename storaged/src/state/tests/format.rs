@@ -191,12 +191,16 @@ fn state_record_encoding_is_stable() {
 
     let mut marked = StateRecord { level: 5, ..state.clone() };
     let unmarked = marked.encode();
-    marked.partition.lease_marks =
-        LeaseMarks { recoveries: vec![Revision(2), Revision(3)], resumed_at: Some(Revision(4)), unindexed_max: 1 };
-    assert_eq!(marked.encode()[5..], [&unmarked[5..], &hex("02 02 03  01 04  01")[..]].concat());
+    marked.partition.lease_marks = LeaseMarks {
+        recoveries: vec![Revision(2), Revision(3)],
+        resumed_at: Some(Revision(4)),
+        unindexed_max: 1,
+        unswept_from: 5,
+    };
+    assert_eq!(marked.encode()[5..], [&unmarked[5..], &hex("02 02 03  01 04  01  05")[..]].concat());
     assert_eq!(StateRecord::decode(&marked.encode()).unwrap(), marked);
     (marked.partition.lease_marks, marked.partition.retained_as_of) = (LeaseMarks::default(), Revision(6));
-    assert_eq!(marked.encode()[5..], [&unmarked[5..], &hex("00 00 00  06")[..]].concat());
+    assert_eq!(marked.encode()[5..], [&unmarked[5..], &hex("00 00 00 00  06")[..]].concat());
     assert_eq!(StateRecord::decode(&marked.encode()).unwrap(), marked);
 
     let compacted = Some(Revision(1));

@@ -73,23 +73,28 @@ fn lease_8_the_first_partition_knows_where_a_split_has_moved_the_keys_of_its_lea
 #[test]
 fn a_swept_partition_needs_no_entries_for_the_leases_that_it_has_inherited() {
     let mut node = Node::at_level(LEVEL);
+    node.expire_after(PARENT, 20_000);
     let leases = [(); 5].map(|()| node.grant());
-    assert!(node.attach("x", leases[0], None));
-    for (key, ttl_ms) in [("a", 100), ("b", 100), ("n", 5_000)] {
-        let lifetime = KeyLifetime::Ttl(ttl_ms);
-        node.write(PARENT, Op::PutExpiring { key: key.into(), value: "v".into(), lifetime, on_expiry: None });
-    }
+    assert!(node.attach("x", leases[1], None) && node.attach("a", leases[2], None));
+    assert!(node.attach("y", leases[4], None));
+    let lifetime = KeyLifetime::Ttl(100);
+    node.write(PARENT, Op::PutExpiring { key: "n".into(), value: "v".into(), lifetime, on_expiry: None });
     node.split();
+    let adopted = node.grant_shared(1_000);
+    node.expire_after(CHILD, 0);
     for _ in 0..10 {
         node.apply(PARENT, None, &Command::Sweep);
         node.apply(CHILD, None, &Command::Sweep);
     }
-    assert_eq!([PARENT, CHILD].map(|group| node.pairs(group, b"x")), [7, 1], "only the key with a TTL is checked");
-    assert!(node.pairs(CHILD, b"l") == 5 && node.get("x").is_some());
+    assert!(node.store.partitions().iter().all(|partition| !partition.is_sweeping));
+    assert_eq!([PARENT, CHILD].map(|group| node.pairs(group, b"x")), [6, 1], "only the key with a TTL is checked");
+    let listed = node.query(CHILD, LocalQueryKind::Leases { from: 0, limit: 10 });
+    let LocalQueryResponse::Leases(listed) = listed else { panic!("{listed:?}") };
+    assert_eq!(Vec::from_iter(listed.iter().map(|lease| lease.id)), [leases[1], leases[4], adopted]);
     node.assert_consistent();
 
     node.expire_after(CHILD, 6_000);
-    assert_eq!(node.get("n"), None);
+    assert!(node.get("n").is_none() && node.get("x").is_some() && node.get("y").is_some());
     let status = node.query(CHILD, LocalQueryKind::Status);
     assert!(matches!(&status, LocalQueryResponse::Status(it) if it.due_ms.is_none()), "{status:?}");
 }
@@ -178,7 +183,8 @@ fn a_sweep_unschedules_the_closed_leases_of_the_first_partition_in_pages() {
     node.expire_after(PARENT, 2_000);
     node.split_at(PARENT, "f", THIRD);
     node.apply(THIRD, None, &Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules: Rules::default() });
-    for expected in [[5, 5], [5, 3], [5, 1], [5, 0]] {
+    // The first entry sweeps the keys below the range.
+    for expected in [[5, 5], [5, 5], [5, 3], [5, 1], [5, 0]] {
         assert_eq!([b"l", b"x"].map(|space| node.pairs(THIRD, space)), expected);
         let is_sweeping = node.store.partitions().iter().any(|it| it.group == THIRD && it.is_sweeping);
         assert!(is_sweeping || expected[1] == 0);

@@ -37,6 +37,30 @@ need_actionlint() {
         tar -xz -C "$bin" actionlint
 }
 
+# Accepts Node.js 26 or later, with npm, from PATH. Debian's version is too old.
+need_node() {
+    local version=26.10.0 found archive
+    local prefix=$tools/nodejs-$version downloads=https://nodejs.org/dist/v$version
+    # This folder has only node and npm. The bin folder from conda-forge would hide the system's openssl.
+    local links=$prefix/links
+    PATH=$links:$PATH
+    found=$(node --version 2>/dev/null | sed -n 's/^v\([0-9]*\)\..*/\1/p') || true
+    if [ "${found:-0}" -ge "${version%%.*}" ] && command -v npm >/dev/null; then return; fi
+    echo "installing Node.js $version"
+    rm -rf "$prefix"
+    if ! from_conda_forge nodejs "$version"; then
+        archive=node-v$version-linux-$(uname -m | sed 's/x86_64/x64/; s/aarch64/arm64/').tar.gz
+        # The official build needs libatomic, which is installed with gcc.
+        (
+            mkdir -p "$prefix" && cd "$prefix" &&
+                curl --proto '=https' -sSfL --remote-name-all "$downloads/$archive" "$downloads/SHASUMS256.txt" &&
+                sha256sum --check --ignore-missing --quiet SHASUMS256.txt &&
+                tar -xzf "$archive" --strip-components=1 --no-same-owner && rm "$archive"
+        ) || return
+    fi
+    mkdir -p "$links" && ln -s ../bin/node ../bin/npm "$links" && hash -r
+}
+
 # need_python_tools NAME==VERSION ...
 need_python_tools() {
     local prefix=$tools/python
@@ -61,8 +85,9 @@ need_patroni() {
     echo "${packages[*]}" >"$prefix/installed"
 }
 
-# Installs the console's npm packages, unless the installed ones match the lock file.
+# Installs Node.js, and the console's npm packages unless the installed ones match the lock file.
 need_web_packages() {
+    need_node || return
     cmp -s gatewayd/web/package-lock.json gatewayd/web/node_modules/.installed && return
     (cd gatewayd/web && npm ci --loglevel=error --no-progress && cp package-lock.json node_modules/.installed)
 }

@@ -169,7 +169,7 @@ class Walk:
         address = f"{'https' if self.is_secure else 'http'}://{machine.host}:8080/cluster"
         print(f"\n{address}", flush=True)
         login = {"CA": self.ca, "PASSWORD": PASSWORD} if self.is_secure else {}
-        command = [f"{ROOT}/gatewayd/web/tools/run", "test/guide.ts", address, "bft" if is_bft else "raft", *(member.name for member in members)]
+        command = ["node", f"{ROOT}/gatewayd/web/test/guide.ts", address, "bft" if is_bft else "raft", *(member.name for member in members)]
         self.differences += subprocess.run(command, env={**os.environ, **login}).returncode != 0
 
 

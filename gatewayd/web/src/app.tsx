@@ -1,9 +1,9 @@
 // The root component of the console.
 import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
-import { Details } from "./details";
-import { Feed, type TimeWindow } from "./feed/feed";
-import { Freshness, HealthPanel } from "./health/panel";
-import { type HealthStatus, healthStatus, tabTitle } from "./health/status";
+import { Details } from "./details.tsx";
+import { Feed, type TimeWindow } from "./feed/feed.ts";
+import { Freshness, HealthPanel } from "./health/panel.tsx";
+import { type HealthStatus, healthStatus, tabTitle } from "./health/status.ts";
 
 const SECTIONS = [
   ["timeline", "Timeline"],

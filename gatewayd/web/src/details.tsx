@@ -1,18 +1,18 @@
 // The panels below the health summary, in the order in which an operator investigates a problem.
-import type { Overview } from "./api";
-import { EtcdPanel } from "./etcd/panel";
-import type { FeedState, TimeWindow } from "./feed/feed";
-import { IntegrityPanel } from "./integrity/panel";
-import { Votes } from "./integrity/votes";
-import { shortNames } from "./names";
-import { Connectivity } from "./nodes/connectivity";
-import { Elections } from "./nodes/elections";
-import { Nodes } from "./nodes/panel";
-import { Threads } from "./nodes/threads";
-import { Partitions } from "./partitions/panel";
-import { SlowRequestsPanel } from "./slow/panel";
-import { TimelinePanel } from "./timeline/panel";
-import { WritePathPanel } from "./writes/panel";
+import type { Overview } from "./api.ts";
+import { EtcdPanel } from "./etcd/panel.tsx";
+import type { FeedState, TimeWindow } from "./feed/feed.ts";
+import { IntegrityPanel } from "./integrity/panel.tsx";
+import { Votes } from "./integrity/votes.tsx";
+import { shortNames } from "./names.ts";
+import { Connectivity } from "./nodes/connectivity.tsx";
+import { Elections } from "./nodes/elections.tsx";
+import { Nodes } from "./nodes/panel.tsx";
+import { Threads } from "./nodes/threads.tsx";
+import { Partitions } from "./partitions/panel.tsx";
+import { SlowRequestsPanel } from "./slow/panel.tsx";
+import { TimelinePanel } from "./timeline/panel.tsx";
+import { WritePathPanel } from "./writes/panel.tsx";
 
 interface Props {
   overview: Overview;

@@ -2,12 +2,12 @@
 import assert from "node:assert/strict";
 import { after, before, describe, type TestContext, test } from "node:test";
 import type { Browser, Page } from "playwright-core";
-import type { Overview } from "../src/api";
-import { axeViolations, errorsOf, launch, withAxe } from "./browser";
-import { type FakeNode, serve } from "./fake-node";
-import { chain, chainReplica, consistentChains } from "./fixtures/chains";
-import { node as nodeOverview, thread } from "./fixtures/overview";
-import { STATES, type State } from "./fixtures/states";
+import type { Overview } from "../src/api.ts";
+import { axeViolations, errorsOf, launch, withAxe } from "./browser.ts";
+import { type FakeNode, serve } from "./fake-node.ts";
+import { chain, chainReplica, consistentChains } from "./fixtures/chains.ts";
+import { node as nodeOverview, thread } from "./fixtures/overview.ts";
+import { STATES, type State } from "./fixtures/states.ts";
 
 let browser: Browser;
 before(async () => {

@@ -1,8 +1,8 @@
-// Regenerates the screenshots in docs/console: tools/run test/docs-screenshots.ts
+// Regenerates the screenshots in docs/console: node test/docs-screenshots.ts
 // Compress them afterwards: pngquant --ext .png --force 128 ../../docs/console/*.png
-import { launch } from "./browser";
-import { serve } from "./fake-node";
-import { type Name, STATES } from "./fixtures/states";
+import { launch } from "./browser.ts";
+import { serve } from "./fake-node.ts";
+import { type Name, STATES } from "./fixtures/states.ts";
 
 const SCREENSHOTS: [name: Name, width: number, height: number, colorScheme: "light" | "dark"][] = [
   ["healthy", 1440, 915, "light"],
@@ -16,7 +16,7 @@ for (const [name, width, height, colorScheme] of SCREENSHOTS) {
   const page = await browser.newPage({ viewport: { width, height }, colorScheme });
   await page.goto(node.url);
   await page.locator(".chart svg").waitFor();
-  await page.screenshot({ path: `../../docs/console/${name}.png`, caret: "initial" });
+  await page.screenshot({ path: `${import.meta.dirname}/../../../docs/console/${name}.png`, caret: "initial" });
   await node.close();
 }
 await browser.close();

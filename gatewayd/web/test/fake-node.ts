@@ -2,8 +2,8 @@
 import { readFileSync } from "node:fs";
 import { createServer, type ServerResponse } from "node:http";
 import type { AddressInfo } from "node:net";
-import type { ErrorResponse } from "../src/feed/request";
-import { historyOf, type State } from "./fixtures/states";
+import type { ErrorResponse } from "../src/feed/request.ts";
+import { historyOf, type State } from "./fixtures/states.ts";
 
 export interface FakeNode {
   url: string;
@@ -26,7 +26,7 @@ export interface FakeNode {
   close(): Promise<void>;
 }
 
-const PAGE = "../assets/console.html";
+const PAGE = new URL("../../assets/console.html", import.meta.url);
 
 export async function serve(first: State): Promise<FakeNode> {
   let state = first;

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { errorsOf, launch, trust, visit } from "./browser";
+import { errorsOf, launch, trust, visit } from "./browser.ts";
 
 const [address = "", mode, ...nodes] = process.argv.slice(2);
 const { CA, PASSWORD = "" } = process.env;

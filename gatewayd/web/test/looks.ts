@@ -2,9 +2,9 @@
 import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
 import type { Browser, Page } from "playwright-core";
-import { axeViolations, errorsOf, launch, withAxe } from "./browser";
-import { type FakeNode, serve } from "./fake-node";
-import { type Name, STATES } from "./fixtures/states";
+import { axeViolations, errorsOf, launch, withAxe } from "./browser.ts";
+import { type FakeNode, serve } from "./fake-node.ts";
+import { type Name, STATES } from "./fixtures/states.ts";
 
 const SYMBOLS: Record<string, string> = { ok: "✓", warn: "▲", bad: "✕", unknown: "?" };
 

@@ -3,8 +3,8 @@ import assert from "node:assert/strict";
 import { join } from "node:path";
 import { test } from "node:test";
 import type { Page } from "playwright-core";
-import { axeViolations, errorsOf, launch, withAxe } from "./browser";
-import { start } from "./cluster";
+import { axeViolations, errorsOf, launch, withAxe } from "./browser.ts";
+import { start } from "./cluster.ts";
 
 // The time limit from killing a node until the page shows it as down.
 const DETECTION_MS = 2000;

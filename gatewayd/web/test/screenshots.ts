@@ -1,12 +1,12 @@
-// Takes screenshots of the fixtures for manual review: tools/run test/screenshots.ts FOLDER [STATE ...]
+// Takes screenshots of the fixtures for manual review: node test/screenshots.ts FOLDER [STATE ...]
 import { mkdirSync } from "node:fs";
-import { launch } from "./browser";
-import { serve } from "./fake-node";
-import { type Name, STATES } from "./fixtures/states";
+import { launch } from "./browser.ts";
+import { serve } from "./fake-node.ts";
+import { type Name, STATES } from "./fixtures/states.ts";
 
 const SIZES = { wide: { width: 1440, height: 900 }, phone: { width: 390, height: 844 } };
 
-const [folder = "built/shots", ...names] = process.argv.slice(2);
+const [folder = `${import.meta.dirname}/../built/shots`, ...names] = process.argv.slice(2);
 mkdirSync(folder, { recursive: true });
 const browser = await launch();
 for (const name of (names.length > 0 ? names : Object.keys(STATES)) as Name[]) {

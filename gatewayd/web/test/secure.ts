@@ -5,8 +5,8 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { test } from "node:test";
-import { errorsOf, launch, trust, visit } from "./browser";
-import { start } from "./cluster";
+import { errorsOf, launch, trust, visit } from "./browser.ts";
+import { start } from "./cluster.ts";
 
 const PASSWORD = "correct horse battery";
 

@@ -1,14 +1,14 @@
 // Unit tests of formatting and chart calculations. They need no browser.
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import type { History } from "../src/api";
-import { bytes, count, formatDuration, formatLatency, formatTimestamp } from "../src/format";
-import { bucketPosition, latencyAt, quantile } from "../src/latency";
-import { shortNames, tinyNames, truncate } from "../src/names";
-import { columns } from "../src/timeline/columns";
-import { defaultWindow, fitToData } from "../src/timeline/zoom";
-import { types } from "../tools/types";
-import { at, NOW } from "./fixtures/time";
+import type { History } from "../src/api.ts";
+import { bytes, count, formatDuration, formatLatency, formatTimestamp } from "../src/format.ts";
+import { bucketPosition, latencyAt, quantile } from "../src/latency.ts";
+import { shortNames, tinyNames, truncate } from "../src/names.ts";
+import { columns } from "../src/timeline/columns.ts";
+import { defaultWindow, fitToData } from "../src/timeline/zoom.ts";
+import { types } from "../tools/types.ts";
+import { at, NOW } from "./fixtures/time.ts";
 
 test("numbers are rounded and formatted with a unit", () => {
   assert.deepEqual([0, 0.4, 4347, 12_700, 99_999, 368_000, 2_300_000].map(count), ["0", "0.4", "4,347", "12.7k", "100k", "368k", "2.3M"]);

@@ -3,7 +3,10 @@ import { createHash } from "node:crypto";
 import { readFileSync, writeFileSync } from "node:fs";
 import { gzipSync } from "node:zlib";
 import { build } from "esbuild";
-import { types } from "./types";
+import { types } from "./types.ts";
+
+// The paths below are relative to gatewayd/web.
+process.chdir(`${import.meta.dirname}/..`);
 
 const PROTOS = ["reason", "console", "trust", "bft"].map((name) => `../../api/proto/mareedb/v1/${name}.proto`);
 const TYPES = "src/api.ts";
@@ -20,6 +23,7 @@ function writeOrCheck(path: string, text: string): void {
 
 async function bundle(entry: string): Promise<string> {
   const { outputFiles } = await build({
+    absWorkingDir: process.cwd(),
     entryPoints: [entry],
     bundle: true,
     minify: true,

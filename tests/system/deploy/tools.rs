@@ -20,7 +20,7 @@ fn check_console(file: &str) {
         return;
     }
     let mut command = Command::new("sh");
-    let mut script = format!("exec gatewayd/web/tools/run test/{file}.ts");
+    let mut script = format!("exec node gatewayd/web/test/{file}.ts");
     // Chromium aborts its requests when a network interface appears, and other tests create some.
     if Network::is_available() {
         command = Command::new("unshare");

@@ -1,9 +1,9 @@
 // The etcd API: its state, its endpoints, the size of its key space and the replicas of its group.
-import type { EtcdStatus, EtcdUsage, Partition } from "../api";
-import { bytes, count, formatDuration, percent } from "../format";
-import { Replicas } from "../partitions/rows";
-import { Icon } from "../ui/icon";
-import { Panel } from "../ui/panel";
+import type { EtcdStatus, EtcdUsage, Partition } from "../api.ts";
+import { bytes, count, formatDuration, percent } from "../format.ts";
+import { Replicas } from "../partitions/rows.tsx";
+import { Icon } from "../ui/icon.tsx";
+import { Panel } from "../ui/panel.tsx";
 
 const STATES = new Map([
   ["serving", ["ok", "Serving"]],

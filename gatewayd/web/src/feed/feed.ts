@@ -1,8 +1,8 @@
 // Keeps the page up to date. Uses the event stream, and polls when the tab is hidden or the node rejects the stream.
-import type { History, Overview } from "../api";
-import { defaultWindow } from "../timeline/zoom";
-import { fetchJson } from "./request";
-import { open } from "./stream";
+import type { History, Overview } from "../api.ts";
+import { defaultWindow } from "../timeline/zoom.ts";
+import { fetchJson } from "./request.ts";
+import { open } from "./stream.ts";
 
 export type TimeWindow = "10m" | "1h" | "6h" | "7d";
 

@@ -1,5 +1,5 @@
 // Wraps EventSource, which reports neither why a stream failed nor that the host has stopped responding.
-import type { History, Overview } from "../api";
+import type { History, Overview } from "../api.ts";
 
 export interface Listener {
   overview(overview: Overview): void;

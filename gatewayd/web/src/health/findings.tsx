@@ -1,7 +1,7 @@
 // Lists problems and notices with the commands that resolve them.
-import type { Reason } from "../api";
-import { httpUrl, manualUrl } from "../ui/address";
-import { Command } from "../ui/command";
+import type { Reason } from "../api.ts";
+import { httpUrl, manualUrl } from "../ui/address.ts";
+import { Command } from "../ui/command.tsx";
 
 export function Findings({ findings }: { findings: Reason[] }) {
   if (findings.length === 0) return null;

@@ -1,7 +1,7 @@
 // The cluster's headroom: failure tolerance, load and disk space.
-import type { LoadCurve, Overview } from "../api";
-import { Icon } from "../ui/icon";
-import { LoadChart } from "./load-chart";
+import type { LoadCurve, Overview } from "../api.ts";
+import { Icon } from "../ui/icon.tsx";
+import { LoadChart } from "./load-chart.tsx";
 
 interface Props {
   overview: Overview;

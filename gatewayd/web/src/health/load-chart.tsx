@@ -1,6 +1,6 @@
 // Charts the load of the last 24 hours and marks its peak.
-import type { LoadCurve } from "../api";
-import { minute, percent } from "../format";
+import type { LoadCurve } from "../api.ts";
+import { minute, percent } from "../format.ts";
 
 const WIDTH = 400;
 const HEIGHT = 116;

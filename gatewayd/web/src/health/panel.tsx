@@ -1,11 +1,11 @@
 // The health summary: availability, findings and headroom.
-import type { Overview } from "../api";
-import type { FeedState } from "../feed/feed";
-import { clock, formatDuration, formatTimestamp, percent } from "../format";
-import { Icon } from "../ui/icon";
-import { Findings } from "./findings";
-import { Headroom } from "./headroom";
-import type { HealthStatus } from "./status";
+import type { Overview } from "../api.ts";
+import type { FeedState } from "../feed/feed.ts";
+import { clock, formatDuration, formatTimestamp, percent } from "../format.ts";
+import { Icon } from "../ui/icon.tsx";
+import { Findings } from "./findings.tsx";
+import { Headroom } from "./headroom.tsx";
+import type { HealthStatus } from "./status.ts";
 
 interface Props {
   status: HealthStatus;

@@ -1,8 +1,8 @@
 // Derives the page's headline: the node's verdict, or a notice that the node is not responding.
-import type { Overview, Reason, Step } from "../api";
-import type { FeedState } from "../feed/feed";
-import { clock, formatDuration } from "../format";
-import { consoleUrl } from "../ui/address";
+import type { Overview, Reason, Step } from "../api.ts";
+import type { FeedState } from "../feed/feed.ts";
+import { clock, formatDuration } from "../format.ts";
+import { consoleUrl } from "../ui/address.ts";
 
 export interface HealthStatus {
   /** ok, warn, bad or unknown. */

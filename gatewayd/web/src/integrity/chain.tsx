@@ -1,9 +1,9 @@
 // Shows a group's TamperLock chain: each replica's progress, and any quarantine or rebuild.
-import type { Chain, ChainCopy } from "../api";
-import { ETCD_GROUP } from "../etcd/group";
-import { formatTimestamp } from "../format";
-import { Icon } from "../ui/icon";
-import { Scroll } from "../ui/scroll";
+import type { Chain, ChainCopy } from "../api.ts";
+import { ETCD_GROUP } from "../etcd/group.ts";
+import { formatTimestamp } from "../format.ts";
+import { Icon } from "../ui/icon.tsx";
+import { Scroll } from "../ui/scroll.tsx";
 
 // The icon and label of each agreement state.
 const AGREEMENTS = new Map([

@@ -1,11 +1,11 @@
 // The integrity panel: the status of TamperLock and BFT mode.
 import type { ComponentChildren } from "preact";
-import type { Feature, Overview } from "../api";
-import { ETCD_GROUP } from "../etcd/group";
-import { Icon } from "../ui/icon";
-import { Panel } from "../ui/panel";
-import { ChainReplicas, hasIncident } from "./chain";
-import { ChainSummary } from "./summary";
+import type { Feature, Overview } from "../api.ts";
+import { ETCD_GROUP } from "../etcd/group.ts";
+import { Icon } from "../ui/icon.tsx";
+import { Panel } from "../ui/panel.tsx";
+import { ChainReplicas, hasIncident } from "./chain.tsx";
+import { ChainSummary } from "./summary.tsx";
 
 export function IntegrityPanel({ overview, names }: { overview: Overview; names: Map<string, string> }) {
   const { tamperlock, bft, chains } = overview;

@@ -1,10 +1,10 @@
 // Shows the TamperLock chains of all partitions, one per row, starting with those that have the fewest confirmed replicas.
 import { useState } from "preact/hooks";
-import type { Chain } from "../api";
-import { ETCD_GROUP } from "../etcd/group";
-import { formatTimestamp } from "../format";
-import { Icon } from "../ui/icon";
-import { Scroll } from "../ui/scroll";
+import type { Chain } from "../api.ts";
+import { ETCD_GROUP } from "../etcd/group.ts";
+import { formatTimestamp } from "../format.ts";
+import { Icon } from "../ui/icon.tsx";
+import { Scroll } from "../ui/scroll.tsx";
 
 const MAX_ROWS = 8;
 

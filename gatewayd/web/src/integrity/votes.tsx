@@ -1,8 +1,8 @@
 // Shows each validator's state and missed votes in BFT mode.
-import type { BftStatus, Validator } from "../api";
-import { Icon } from "../ui/icon";
-import { Panel } from "../ui/panel";
-import { Scroll } from "../ui/scroll";
+import type { BftStatus, Validator } from "../api.ts";
+import { Icon } from "../ui/icon.tsx";
+import { Panel } from "../ui/panel.tsx";
+import { Scroll } from "../ui/scroll.tsx";
 
 const ICONS = new Map([
   ["voting", "ok"],

@@ -1,9 +1,9 @@
 // The connectivity matrix. Each row is a reporting node, and each column is one of its peers.
-import type { Hearing } from "../api";
-import { formatLatency, formatMs } from "../format";
-import { shortNames, tinyNames } from "../names";
-import { Panel } from "../ui/panel";
-import { Scroll } from "../ui/scroll";
+import type { Hearing } from "../api.ts";
+import { formatLatency, formatMs } from "../format.ts";
+import { shortNames, tinyNames } from "../names.ts";
+import { Panel } from "../ui/panel.tsx";
+import { Scroll } from "../ui/scroll.tsx";
 
 const MAX_TABLE_NODES = 10;
 const COMPACT_NODES = 5;

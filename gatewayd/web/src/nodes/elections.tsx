@@ -1,9 +1,9 @@
 // The leader election history.
-import type { LeaderChange } from "../api";
-import { ETCD_GROUP } from "../etcd/group";
-import { formatLatency, formatTimestamp } from "../format";
-import { Panel } from "../ui/panel";
-import { Scroll } from "../ui/scroll";
+import type { LeaderChange } from "../api.ts";
+import { ETCD_GROUP } from "../etcd/group.ts";
+import { formatLatency, formatTimestamp } from "../format.ts";
+import { Panel } from "../ui/panel.tsx";
+import { Scroll } from "../ui/scroll.tsx";
 
 const MAX_ROWS = 8;
 const GROUP_NAMES: Record<number, string> = { 0: "meta", [ETCD_GROUP]: "etcd" };

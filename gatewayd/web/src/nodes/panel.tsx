@@ -1,9 +1,9 @@
 // The node table, with outliers highlighted.
 import { useState } from "preact/hooks";
-import type { NodeOverview } from "../api";
-import { Panel } from "../ui/panel";
-import { Scroll } from "../ui/scroll";
-import { Row } from "./row";
+import type { NodeOverview } from "../api.ts";
+import { Panel } from "../ui/panel.tsx";
+import { Scroll } from "../ui/scroll.tsx";
+import { Row } from "./row.tsx";
 
 const HEADINGS = ["Replication lag", "Throughput (req/s)", "Write p99", "Disk write p99", "Free space"];
 export const DAEMONS = ["gatewayd", "consensusd", "storaged"];

@@ -1,9 +1,9 @@
 // One row of the node table: health, lag, throughput, latency and daemon status.
 import type { ComponentChildren } from "preact";
-import type { DaemonOverview, NodeOverview } from "../api";
-import { bytes, count, formatDuration, formatLatency, formatTimestamp, percent } from "../format";
-import { consoleUrl } from "../ui/address";
-import { Icon } from "../ui/icon";
+import type { DaemonOverview, NodeOverview } from "../api.ts";
+import { bytes, count, formatDuration, formatLatency, formatTimestamp, percent } from "../format.ts";
+import { consoleUrl } from "../ui/address.ts";
+import { Icon } from "../ui/icon.tsx";
 
 interface Props {
   node: NodeOverview;

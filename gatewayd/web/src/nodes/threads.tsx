@@ -1,10 +1,10 @@
 // The CPU usage of each node's threads, by daemon.
 import { useState } from "preact/hooks";
-import type { NodeOverview, ThreadOverview } from "../api";
-import { percent } from "../format";
-import { Panel } from "../ui/panel";
-import { Scroll } from "../ui/scroll";
-import { DAEMONS, MAX_ROWS } from "./panel";
+import type { NodeOverview, ThreadOverview } from "../api.ts";
+import { percent } from "../format.ts";
+import { Panel } from "../ui/panel.tsx";
+import { Scroll } from "../ui/scroll.tsx";
+import { DAEMONS, MAX_ROWS } from "./panel.tsx";
 
 // A thread cannot use more than one core, so from here on it is about to limit its node.
 const SATURATED_PERMILLE = 900;

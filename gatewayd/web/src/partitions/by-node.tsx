@@ -1,7 +1,7 @@
 // Charts the number of replicas and leaders on each node.
-import type { Partition } from "../api";
-import { tinyNames } from "../names";
-import { useWidth } from "../ui/width";
+import type { Partition } from "../api.ts";
+import { tinyNames } from "../names.ts";
+import { useWidth } from "../ui/width.ts";
 
 const HEIGHT = 66;
 const LEFT = 96;

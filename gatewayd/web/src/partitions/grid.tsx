@@ -1,10 +1,10 @@
 // Draws many partitions as a grid with one cell each, in key order.
 import { useMemo, useState } from "preact/hooks";
-import type { Partition } from "../api";
-import { bytes, count, percent } from "../format";
-import { ChartCursor } from "../ui/chart-cursor";
-import { useWidth } from "../ui/width";
-import { keyRange } from "./rows";
+import type { Partition } from "../api.ts";
+import { bytes, count, percent } from "../format.ts";
+import { ChartCursor } from "../ui/chart-cursor.tsx";
+import { useWidth } from "../ui/width.ts";
+import { keyRange } from "./rows.tsx";
 
 const LEVELS = [0.16, 0.32, 0.5, 0.72, 1];
 

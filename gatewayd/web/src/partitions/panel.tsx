@@ -1,9 +1,9 @@
 // The partition distribution: a table for a few partitions or a grid for many, and a bar for each node.
-import type { NodeOverview, Partitions as PartitionList } from "../api";
-import { Panel } from "../ui/panel";
-import { ByNode } from "./by-node";
-import { Grid } from "./grid";
-import { Replicas, Rows } from "./rows";
+import type { NodeOverview, Partitions as PartitionList } from "../api.ts";
+import { Panel } from "../ui/panel.tsx";
+import { ByNode } from "./by-node.tsx";
+import { Grid } from "./grid.tsx";
+import { Replicas, Rows } from "./rows.tsx";
 
 const MAX_ROWS = 10;
 

@@ -1,7 +1,7 @@
 // Lists a small number of partitions and their replicas.
-import type { Copy, Partition } from "../api";
-import { bytes, count } from "../format";
-import { Scroll } from "../ui/scroll";
+import type { Copy, Partition } from "../api.ts";
+import { bytes, count } from "../format.ts";
+import { Scroll } from "../ui/scroll.tsx";
 
 const replicaClass = (state: string) =>
   state === "leads" ? "leads" : state === "follows" ? "follower" : state === "down" ? "" : "lagging";

@@ -1,11 +1,11 @@
 // Lists the slowest requests and shows the steps of the selected one.
 import { useState } from "preact/hooks";
-import type { SlowRequest, SlowRequests } from "../api";
-import { formatLatency, formatTimestamp, percent } from "../format";
-import { shorten } from "../names";
-import { ExpandableList } from "../ui/expandable-list";
-import { Panel } from "../ui/panel";
-import { Waterfall } from "./waterfall";
+import type { SlowRequest, SlowRequests } from "../api.ts";
+import { formatLatency, formatTimestamp, percent } from "../format.ts";
+import { shorten } from "../names.ts";
+import { ExpandableList } from "../ui/expandable-list.tsx";
+import { Panel } from "../ui/panel.tsx";
+import { Waterfall } from "./waterfall.tsx";
 
 const keyOf = (request: SlowRequest) => `${request.at_unix_ms} ${request.node} ${request.took_us} ${request.key}`;
 

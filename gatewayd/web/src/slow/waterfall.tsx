@@ -1,8 +1,8 @@
 // Draws the steps of one request as a waterfall chart.
-import type { SlowRequest } from "../api";
-import { formatLatency } from "../format";
-import { shorten, truncate } from "../names";
-import { useWidth } from "../ui/width";
+import type { SlowRequest } from "../api.ts";
+import { formatLatency } from "../format.ts";
+import { shorten, truncate } from "../names.ts";
+import { useWidth } from "../ui/width.ts";
 
 const ROW = 24;
 

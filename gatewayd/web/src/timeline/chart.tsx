@@ -1,12 +1,12 @@
 // Draws throughput, latency, leadership and node events on one time axis, so that causes line up with their effects.
-import type { History, Mark } from "../api";
-import { shortNames } from "../names";
-import type { Column } from "./columns";
-import { Label } from "./labels";
-import { height, Latency } from "./latency";
-import { type Scale, ticks } from "./scale";
-import { HEIGHT as THROUGHPUT_HEIGHT, Throughput } from "./throughput";
-import { LEADER_HEIGHT, Leaders, TRACK_HEIGHT, Track, trackedNodes } from "./tracks";
+import type { History, Mark } from "../api.ts";
+import { shortNames } from "../names.ts";
+import type { Column } from "./columns.ts";
+import { Label } from "./labels.tsx";
+import { height, Latency } from "./latency.tsx";
+import { type Scale, ticks } from "./scale.ts";
+import { HEIGHT as THROUGHPUT_HEIGHT, Throughput } from "./throughput.tsx";
+import { LEADER_HEIGHT, Leaders, TRACK_HEIGHT, Track, trackedNodes } from "./tracks.tsx";
 
 export const CHART_TOP = 20;
 

@@ -1,6 +1,6 @@
 // Merges the points of a history into columns that are wide enough to see.
-import type { History, Point } from "../api";
-import { quantile } from "../latency";
+import type { History, Point } from "../api.ts";
+import { quantile } from "../latency.ts";
 
 export interface Column {
   from: number;

@@ -1,5 +1,5 @@
 // Labels and line paths for the timeline charts.
-import type { Scale } from "./scale";
+import type { Scale } from "./scale.ts";
 
 export function Label({ y, text, detail }: { y: number; text: string; detail?: string }) {
   return (

@@ -1,9 +1,9 @@
 // Draws write latency as a heat map with p50 and p99 lines.
-import { formatLatency } from "../format";
-import { bucketPosition, latencyAt, quantile } from "../latency";
-import type { Column } from "./columns";
-import { joinLabels, Label, type LineLabel, LineLabels, line } from "./labels";
-import type { Scale } from "./scale";
+import { formatLatency } from "../format.ts";
+import { bucketPosition, latencyAt, quantile } from "../latency.ts";
+import type { Column } from "./columns.ts";
+import { joinLabels, Label, type LineLabel, LineLabels, line } from "./labels.tsx";
+import type { Scale } from "./scale.ts";
 
 const LEVELS = 7;
 const TICKS_US = [100, 1000, 10_000, 100_000, 1e6, 1e7, 1e8];

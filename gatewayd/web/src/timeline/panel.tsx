@@ -1,18 +1,18 @@
 // The timeline panel: charts, the time window selector and the event list.
 import { useMemo, useState } from "preact/hooks";
-import type { History } from "../api";
-import type { FeedState, TimeWindow } from "../feed/feed";
-import { count, formatLatency, formatTimestamp } from "../format";
-import { latencyAt } from "../latency";
-import { shortNames } from "../names";
-import { ChartCursor } from "../ui/chart-cursor";
-import { ExpandableList } from "../ui/expandable-list";
-import { Panel } from "../ui/panel";
-import { useWidth } from "../ui/width";
-import { bottomOf, CHART_TOP, Chart } from "./chart";
-import { type Column, columns as toColumns } from "./columns";
-import { scale as toScale } from "./scale";
-import { fitToData } from "./zoom";
+import type { History } from "../api.ts";
+import type { FeedState, TimeWindow } from "../feed/feed.ts";
+import { count, formatLatency, formatTimestamp } from "../format.ts";
+import { latencyAt } from "../latency.ts";
+import { shortNames } from "../names.ts";
+import { ChartCursor } from "../ui/chart-cursor.tsx";
+import { ExpandableList } from "../ui/expandable-list.tsx";
+import { Panel } from "../ui/panel.tsx";
+import { useWidth } from "../ui/width.ts";
+import { bottomOf, CHART_TOP, Chart } from "./chart.tsx";
+import { type Column, columns as toColumns } from "./columns.ts";
+import { scale as toScale } from "./scale.ts";
+import { fitToData } from "./zoom.ts";
 
 const WINDOWS: [TimeWindow, string, string][] = [
   ["10m", "10 min", "Last 10 minutes"],

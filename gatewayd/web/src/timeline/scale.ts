@@ -1,6 +1,6 @@
 // The time axis that all timeline charts share.
-import type { History } from "../api";
-import { clock, day, minute } from "../format";
+import type { History } from "../api.ts";
+import { clock, day, minute } from "../format.ts";
 
 export interface Scale {
   width: number;

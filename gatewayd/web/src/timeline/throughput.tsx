@@ -1,8 +1,8 @@
 // Draws reads, writes and failures per second.
-import { count } from "../format";
-import type { Column } from "./columns";
-import { joinLabels, Label, type LineLabel, LineLabels, line } from "./labels";
-import type { Scale } from "./scale";
+import { count } from "../format.ts";
+import type { Column } from "./columns.ts";
+import { joinLabels, Label, type LineLabel, LineLabels, line } from "./labels.tsx";
+import type { Scale } from "./scale.ts";
 
 export const HEIGHT = 82;
 

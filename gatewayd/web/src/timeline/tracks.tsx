@@ -1,6 +1,6 @@
 // Draws the leader track and a track of events for each node.
-import type { History, Mark } from "../api";
-import type { Scale } from "./scale";
+import type { History, Mark } from "../api.ts";
+import type { Scale } from "./scale.ts";
 
 export const LEADER_HEIGHT = 26;
 export const TRACK_HEIGHT = 20;

@@ -1,5 +1,5 @@
 // Zooms in on a short history. On a one-hour axis, the first minute of a new cluster is only a few pixels wide.
-import type { History } from "../api";
+import type { History } from "../api.ts";
 
 const TEN_MINUTES_MS = 600_000;
 // Keeps a single point from filling the whole chart.

@@ -1,5 +1,5 @@
 // Adds a cursor to a chart, controlled by the pointer or the arrow keys. Screen readers treat it as a slider.
-import type { ComponentChildren, JSX } from "preact";
+import type { ComponentChildren, TargetedPointerEvent } from "preact";
 
 interface Props {
   /** The accessible name of the chart. */
@@ -36,7 +36,7 @@ export function ChartCursor({ label, size, at, select, valueText, steps: [across
     event.preventDefault();
     select(Math.max(0, Math.min(last, next)));
   };
-  const point = (event: JSX.TargetedPointerEvent<HTMLDivElement>) => {
+  const point = (event: TargetedPointerEvent<HTMLDivElement>) => {
     const box = event.currentTarget.getBoundingClientRect();
     select(find(event.clientX - box.left, event.clientY - box.top));
   };

@@ -1,8 +1,8 @@
 // Shows write latency by step, and failed requests.
-import type { Failures, NodeOverview, WritePath } from "../api";
-import { count } from "../format";
-import { Panel } from "../ui/panel";
-import { Steps } from "./steps";
+import type { Failures, NodeOverview, WritePath } from "../api.ts";
+import { count } from "../format.ts";
+import { Panel } from "../ui/panel.tsx";
+import { Steps } from "./steps.tsx";
 
 interface Props {
   path: WritePath | null;

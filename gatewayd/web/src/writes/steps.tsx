@@ -1,8 +1,8 @@
 // A table of write latency by step and node. A large cluster shows its slowest nodes and the maximum of the rest.
-import type { NodeSteps, StepTime, WritePath } from "../api";
-import { formatLatency, formatMs } from "../format";
-import { shortNames, tinyNames } from "../names";
-import { Scroll } from "../ui/scroll";
+import type { NodeSteps, StepTime, WritePath } from "../api.ts";
+import { formatLatency, formatMs } from "../format.ts";
+import { shortNames, tinyNames } from "../names.ts";
+import { Scroll } from "../ui/scroll.tsx";
 
 const MAX_NODES = 7;
 // With this many nodes, the unit moves to the header to save space.

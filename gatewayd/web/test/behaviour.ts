@@ -328,6 +328,8 @@ describe("console behaviour", { concurrency: 4 }, () => {
     await page.getByText("0: first key to feed/01, leader node1, 310 MB, ").waitFor();
     for (const key of ["ArrowRight", "ArrowDown", "ArrowUp"]) await page.keyboard.press(key);
     assert.match((await slider.getAttribute("aria-valuetext")) ?? "", /^1: feed\/01 to feed\/02, leader node2/);
+    await page.keyboard.press("End");
+    assert.equal(await slider.getAttribute("aria-valuenow"), await slider.getAttribute("aria-valuemax"));
     await page.getByRole("button", { name: "Show the other 22 nodes" }).press("Enter");
     assert.equal(await page.locator("#nodes tbody tr").count(), 25);
     assert.deepEqual(errors, []);

@@ -28,7 +28,7 @@ export function ChartCursor({ label, size, at, select, valueText, steps: [across
       ArrowUp: current - down,
       ArrowDown: current + down,
       Home: 0,
-      LineLabel: last,
+      End: last,
     };
     const next = to[event.key];
     if (event.key === "Escape") select(null);

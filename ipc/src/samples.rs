@@ -100,7 +100,7 @@ impl SampleStore {
             let count = usize::try_from(left).map_or(SLOTS_PER_READ, |left| left.min(SLOTS_PER_READ));
             let slots = &mut buffer[..count * SLOT_BYTES];
             if self.memory.read_exact_at(slots, slot_at(series, next)).is_ok() {
-                let found = (next..intervals.end).zip(slots.chunks_exact(SLOT_BYTES));
+                let found = (next..intervals.end).zip(slots.as_chunks::<SLOT_BYTES>().0);
                 samples
                     .extend(found.filter_map(|(interval, slot)| Some((interval, sample_in(slot, interval)?.to_vec()))));
             }

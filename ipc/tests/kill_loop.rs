@@ -156,7 +156,7 @@ fn handled(directory: &Path) -> Vec<[u64; 3]> {
     if let Ok(mut file) = File::open(directory.join("handled")) {
         file.read_to_end(&mut bytes).unwrap();
     }
-    bytes.chunks_exact(ENTRY).map(|entry| [0, 8, 16].map(|at| number(&entry[at..]))).collect()
+    bytes.as_chunks::<ENTRY>().0.iter().map(|entry| [0, 8, 16].map(|at| number(&entry[at..]))).collect()
 }
 
 fn consume(mut inheritance: Inheritance, directory: &Path) {
@@ -212,7 +212,7 @@ fn consume(mut inheritance: Inheritance, directory: &Path) {
 fn write_status_page(inheritance: &Inheritance) {
     let status_page = inheritance.status_page();
     let round: u64 = std::env::var(ROUND).unwrap().parse().unwrap();
-    for count in 0u64.. {
+    for count in 0..u64::MAX {
         let letter = char::from(b'a' + u8::try_from(count % 26).unwrap());
         let len = usize::try_from(500 + mix(count) % 3000).unwrap();
         status_page.put(Cell::Digests, &(round << 32 | count, letter.to_string().repeat(len)));

@@ -3,7 +3,6 @@
 
 use super::{Compare, CompareOp, Decimal};
 use crate::ErrorCode;
-use schemars::schema::{Schema, SchemaObject};
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
 
@@ -13,30 +12,24 @@ macro_rules! json_schema {
     (inline $($rest:tt)*) => { $crate::rest::schema::json_schema!(false, $($rest)*); };
     ($is_named:literal, $name:ident, $generator:pat => $schema:tt) => {
         impl schemars::JsonSchema for $name {
-            fn is_referenceable() -> bool {
-                $is_named
+            fn inline_schema() -> bool {
+                !$is_named
             }
 
-            fn schema_name() -> String {
+            fn schema_name() -> std::borrow::Cow<'static, str> {
                 stringify!($name).into()
             }
 
-            fn json_schema($generator: &mut schemars::SchemaGenerator) -> schemars::schema::Schema {
-                $crate::rest::schema::literal(serde_json::json!($schema))
+            fn json_schema($generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+                schemars::json_schema!($schema)
             }
         }
     };
 }
 pub(crate) use json_schema;
 
-/// Wraps the keywords of a schema. They are not parsed, because schemars's parser is slow to compile.
-pub(crate) fn literal(keywords: Value) -> Schema {
-    let Value::Object(keywords) = keywords else { panic!("a schema is an object") };
-    SchemaObject { extensions: keywords.into_iter().collect(), ..SchemaObject::default() }.into()
-}
-
 fn reference<T: JsonSchema>(generator: &mut SchemaGenerator) -> Value {
-    json!({ "$ref": generator.subschema_for::<T>().into_object().reference })
+    generator.subschema_for::<T>().to_value()
 }
 
 const DIGITS: &str = "^[0-9]+$";

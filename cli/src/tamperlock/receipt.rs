@@ -138,7 +138,7 @@ impl ReceiptCommand {
         let found = fetch::receipt(connection, self.etcd.then_some(ETCD_GROUP), revision, key).await?;
         // The anchor of a newer checkpoint is more likely to cover the write.
         let mut evidence = fetch::refresh_receipt(connection, found).await?;
-        let puts = self.put.chunks_exact(2).map(|pair| (pair[0].clone(), Some(pair[1].clone().into_vec())));
+        let puts = self.put.as_chunks().0.iter().map(|[key, value]| (key.clone(), Some(value.clone().into_vec())));
         let stated: BTreeMap<_, _> = puts.chain(self.delete.into_iter().map(|key| (key, None))).collect();
         let mut writes =
             Vec::from_iter(stated.into_iter().map(|(key, value)| OwnedWrite { key: key.into_vec(), value }));

@@ -251,7 +251,7 @@ mod tests {
         let mut lost = node.clone();
         lost.identity.as_mut().unwrap().addr = "127.0.0.1:7001".into();
         let there = Observations::from([(NodeId(2), lost)]);
-        let same = next(&actual, &there).map_or(actual.clone(), |next| next);
+        let same = next(&actual, &there).unwrap_or(actual.clone());
         assert_eq!(same.nodes[&NodeId(2)].info.addr, "10.0.1.2:7001");
         let record = &actual.nodes[&NodeId(2)];
         assert_eq!(record.info.addr, "10.0.1.2:7001");

@@ -5,7 +5,7 @@
 
 use super::C;
 use super::catch_up::CatchingUp;
-use super::convert::{from_append, to_append_result};
+use super::convert::{OpenAppendResult, from_append, to_append_result};
 use super::last_contact::Contact;
 use super::log_store::request_bytes;
 use super::network::{from_rpc_error, invalid, unexpected};
@@ -17,7 +17,7 @@ use futures::{Stream, StreamExt};
 use mareedb_planted::planted;
 use openraft::alias::LogIdOf;
 use openraft::errors::{NetworkError, RPCError};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::AppendEntriesRequest;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::Receiver;
@@ -38,9 +38,11 @@ const LEGACY_TIMEOUT_FACTOR: u32 = 6;
 /// timeout. The log then no longer has to retain the entries that the receiver is missing.
 pub(super) const SILENCE_TIMEOUT_FACTOR: u32 = 4;
 
-type Item = Result<StreamAppendResult<C>, RPCError<C>>;
+type Item = Result<OpenAppendResult, RPCError<C>>;
 
 pub(super) struct AppendStream<S> {
+    /// The term of the leader that has opened the stream.
+    term: u64,
     input: Option<S>,
     call: StreamCall,
     responses: Receiver<Result<Response, RpcError>>,
@@ -67,6 +69,7 @@ fn stream_error(reason: &str) -> RPCError<C> {
 
 impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
     pub(super) fn new(
+        term: u64,
         input: S,
         call: StreamCall,
         responses: Receiver<Result<Response, RpcError>>,
@@ -75,6 +78,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
         timeline: Timeline,
     ) -> AppendStream<S> {
         AppendStream {
+            term,
             input: Some(input),
             call,
             responses,
@@ -109,20 +113,23 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
                 // snapshot instead.
                 return Some(Err(stream_error("the log no longer retains entries for the follower")));
             }
+            // openraft keeps polling a stream that it has closed. In a later term, it would displace the current one.
+            if self.contact.is_deposed(self.term) {
+                return Some(Err(stream_error("this replica is no longer the leader")));
+            }
             if self.call.is_silent(self.contact.timeout() * SILENCE_TIMEOUT_FACTOR) {
                 return Some(Err(stream_error("the follower's consensusd is not responding")));
             }
             // LIVE-5
             let has_quorum = self.contact.has_quorum();
-            if has_quorum && self.held.as_ref().is_some_and(|(held, _)| !held.entries.is_empty()) {
+            let may_send = has_quorum && self.has_capacity();
+            let holds_entries = self.held.as_ref().is_some_and(|(held, _)| !held.entries.is_empty());
+            if may_send && holds_entries {
                 if let Err(error) = self.send_held() {
                     return Some(Err(from_rpc_error(error)));
                 }
                 continue;
             }
-            let has_capacity = self.in_flight.len() < IN_FLIGHT_MAX
-                && self.in_flight.iter().map(|(bytes, _)| bytes).sum::<usize>() < IN_FLIGHT_BYTES_MAX;
-            let may_send = has_quorum && has_capacity;
             let deadline = self.quiet_since + self.response_timeout();
             let held_until = self.held.as_ref().map_or(deadline, |(_, until)| *until);
             tokio::select! {
@@ -132,9 +139,10 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
                         return Some(item);
                     }
                 }
-                () = self.contact.wait_for_quorum(), if !has_quorum => {}
+                _ = self.contact.wait_for_quorum(self.term), if !has_quorum => {}
+                // A request that is left half read would keep openraft from purging the log, and from all that follows.
                 request = async { self.input.as_mut().expect("checked by the guard").next().await },
-                    if self.input.is_some() && may_send => {
+                    if self.input.is_some() && !holds_entries => {
                     if let Err(error) = self.send_or_hold(request) {
                         return Some(Err(from_rpc_error(error)));
                     }
@@ -155,6 +163,11 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
                 }
             }
         }
+    }
+
+    fn has_capacity(&self) -> bool {
+        self.in_flight.len() < IN_FLIGHT_MAX
+            && self.in_flight.iter().map(|(bytes, _)| bytes).sum::<usize>() < IN_FLIGHT_BYTES_MAX
     }
 
     fn response_timeout(&self) -> Duration {
@@ -210,9 +223,11 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
 
     /// Sends or delays the next request. `None` means that openraft has no more requests.
     fn send_or_hold(&mut self, request: Option<AppendEntriesRequest<C>>) -> Result<(), RpcError> {
+        let may_send = || self.contact.has_quorum() && self.has_capacity();
         let Some(mut request) = request else {
+            let may_send = may_send();
             self.input = None;
-            return self.send_held();
+            return if may_send { self.send_held() } else { Ok(()) };
         };
         // The first request is not delayed, because it may be a probe for the end of the follower's log.
         if request.entries.is_empty() && self.sent > 0 {
@@ -223,8 +238,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
             self.held = Some((request, until));
             return Ok(());
         }
-        if !self.contact.has_quorum() {
-            // The quorum was lost while the stream was waiting for the request.
+        if !may_send() {
             self.held = Some((request, rt::now()));
             return Ok(());
         }
@@ -314,7 +328,7 @@ mod tests {
         let contact = Contact::new(ReplicaId(1), TIMEOUT);
         let timeline = Timeline::default();
         let catching_up = catching_up.clone();
-        let stream = AppendStream::new(input, call, responses, contact, catching_up, timeline);
+        let stream = AppendStream::new(1, input, call, responses, contact, catching_up, timeline);
         (stream, id)
     }
 
@@ -366,6 +380,32 @@ mod tests {
         stream.send_or_hold(Some(after(3, 2))).unwrap();
         assert_eq!(stream.sent_commit, Some(at(3)));
         assert!(stream.held.is_none());
+    }
+
+    #[tokio::test]
+    async fn a_full_stream_finishes_reading_its_next_request_and_sends_it_later() {
+        let node = NodeInProcess::small("{}");
+        let (rpc, route) = testing::rpc(&node);
+        let request = |index| AppendEntriesRequest::<C> {
+            vote: VoteOf::<C>::new_committed(1, 1),
+            prev_log_id: None,
+            entries: vec![openraft::Entry {
+                log_id: log_id(LogPosition { term: 1, index }),
+                payload: openraft::EntryPayload::Blank,
+            }],
+            leader_commit: None,
+        };
+        let input = futures::stream::iter((0..u64::MAX).map(request)).boxed();
+        let (mut stream, id) = open(&rpc, route, input, &CatchingUp::default());
+        for responses in 0..2 {
+            assert!(rt::timeout(Duration::from_millis(1), stream.next()).await.is_err());
+            let sent = IN_FLIGHT_MAX as u64 + responses;
+            let held = stream.held.as_ref().map(|(held, _)| held.entries[0].log_id.index);
+            assert_eq!((stream.sent, held), (sent, Some(sent)));
+            let response = Response::Numbered { sequence: responses, result: matched(responses) };
+            rpc.response_received(route.reversed(), id, response);
+            assert!(matches!(stream.next().await, Some(Ok(Ok(_)))));
+        }
     }
 
     /// LIVE-6: a response also covers earlier lost responses, and duplicates are ignored.

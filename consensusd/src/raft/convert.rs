@@ -11,14 +11,13 @@ use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::{self, LogPosition, ReplicaId, Vote};
 use openraft::EntryPayload;
 use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult, TransferLeaderError,
-    TransferLeaderResponse,
-};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderError, TransferLeaderResponse};
 use openraft::vote::RaftVote;
 use std::collections::BTreeSet;
 use std::io;
 
+pub(super) type OpenAppendResult = openraft::raft::AppendResult<C>;
+pub(super) type OpenAppendError = openraft::raft::AppendError<C>;
 type OpenMembership = openraft::Membership<u64, crate::messages::raft::ReplicaLocation>;
 
 pub(super) fn position(id: &LogIdOf<C>) -> LogPosition {
@@ -56,6 +55,9 @@ pub(super) fn from_membership(membership: &OpenMembership) -> Membership {
 
 /// Converts a membership. Fails if a voter has no node or a configuration has no voters.
 pub(super) fn to_membership(membership: Membership) -> io::Result<OpenMembership> {
+    if membership.voters.iter().any(BTreeSet::is_empty) {
+        return Err(io::Error::other("a configuration has no voters"));
+    }
     let ids = |voters: BTreeSet<ReplicaId>| voters.into_iter().map(|replica| replica.0).collect();
     let voters = membership.voters.into_iter().map(ids).collect();
     let locations = membership.locations.into_iter();
@@ -143,37 +145,45 @@ pub(super) fn to_append(request: AppendRequest) -> io::Result<AppendEntriesReque
     })
 }
 
-pub(super) fn from_append_response(response: AppendEntriesResponse<C>) -> AppendResponse {
-    match response {
-        AppendEntriesResponse::Success => AppendResponse::Success,
-        AppendEntriesResponse::PartialSuccess(last) => AppendResponse::PartialSuccess(last.as_ref().map(position)),
-        AppendEntriesResponse::Conflict => AppendResponse::Conflict,
-        AppendEntriesResponse::HigherVote(vote) => AppendResponse::HigherVote(from_vote(&vote)),
+pub(super) fn from_append_response(result: OpenAppendResult) -> AppendResponse {
+    match result {
+        Ok(_) => AppendResponse::Success,
+        Err(OpenAppendError::Conflict { .. }) => AppendResponse::Conflict,
+        Err(OpenAppendError::HigherVote(vote)) => AppendResponse::HigherVote(from_vote(&vote)),
     }
 }
 
-pub(super) fn to_append_response(response: &AppendResponse) -> io::Result<AppendEntriesResponse<C>> {
+/// Converts the response to a request that follows the entry `before` and ends with the entry `last`.
+pub(super) fn to_append_response(
+    response: &AppendResponse,
+    before: Option<LogIdOf<C>>,
+    last: Option<LogIdOf<C>>,
+) -> io::Result<OpenAppendResult> {
     Ok(match response {
-        AppendResponse::Success => AppendEntriesResponse::Success,
-        AppendResponse::PartialSuccess(last) => AppendEntriesResponse::PartialSuccess(last.map(log_id)),
-        AppendResponse::Conflict => AppendEntriesResponse::Conflict,
-        AppendResponse::HigherVote(vote) => AppendEntriesResponse::HigherVote(to_vote(vote)?),
+        AppendResponse::Success => Ok(last.or(before)),
+        AppendResponse::PartialSuccess(matched) => Ok(matched.map(log_id)),
+        AppendResponse::Conflict => {
+            let log_id =
+                before.ok_or_else(|| io::Error::other("a request without a previous entry cannot conflict"))?;
+            Err(OpenAppendError::Conflict { log_id, hint: None })
+        }
+        AppendResponse::HigherVote(vote) => Err(OpenAppendError::HigherVote(to_vote(vote)?)),
     })
 }
 
-pub(super) fn from_append_result(result: StreamAppendResult<C>) -> AppendResult {
+pub(super) fn from_append_result(result: OpenAppendResult) -> AppendResult {
     match result {
         Ok(last) => Ok(last.as_ref().map(position)),
-        Err(StreamAppendError::Conflict(at)) => Err(AppendError::Conflict(position(&at))),
-        Err(StreamAppendError::HigherVote(vote)) => Err(AppendError::HigherVote(from_vote(&vote))),
+        Err(OpenAppendError::Conflict { log_id, .. }) => Err(AppendError::Conflict(position(&log_id))),
+        Err(OpenAppendError::HigherVote(vote)) => Err(AppendError::HigherVote(from_vote(&vote))),
     }
 }
 
-pub(super) fn to_append_result(result: &AppendResult) -> io::Result<StreamAppendResult<C>> {
+pub(super) fn to_append_result(result: &AppendResult) -> io::Result<OpenAppendResult> {
     Ok(match result {
         Ok(last) => Ok(last.map(log_id)),
-        Err(AppendError::Conflict(at)) => Err(StreamAppendError::Conflict(log_id(*at))),
-        Err(AppendError::HigherVote(vote)) => Err(StreamAppendError::HigherVote(to_vote(vote)?)),
+        Err(AppendError::Conflict(at)) => Err(OpenAppendError::Conflict { log_id: log_id(*at), hint: None }),
+        Err(AppendError::HigherVote(vote)) => Err(OpenAppendError::HigherVote(to_vote(vote)?)),
     })
 }
 
@@ -181,15 +191,13 @@ pub(super) fn from_vote_request(request: &openraft::raft::VoteRequest<C>) -> Vot
     VoteRequest {
         vote: from_vote(&request.vote),
         last: request.last_log_id.as_ref().map(position),
-        ignore_lease: request.leadership_transfer,
+        ignore_lease: request.leadership_transfer_from.is_some(),
     }
 }
 
+/// Converts a vote request without its `ignore_lease`, which depends on the receiver's vote.
 pub(super) fn to_vote_request(request: &VoteRequest) -> io::Result<openraft::raft::VoteRequest<C>> {
-    let last = request.last.map(log_id);
-    let mut converted = openraft::raft::VoteRequest::new(to_vote(&request.vote)?, last);
-    converted.leadership_transfer = request.ignore_lease;
-    Ok(converted)
+    Ok(openraft::raft::VoteRequest::new(to_vote(&request.vote)?, request.last.map(log_id)))
 }
 
 pub(super) fn from_vote_response(response: &openraft::raft::VoteResponse<C>) -> VoteResponse {
@@ -272,45 +280,6 @@ mod tests {
         }
     }
 
-    /// Release 0.1.0 sent and stored openraft's own types. While that version of openraft is in use, the two encodings
-    /// can be compared directly.
-    #[test]
-    fn openraft_writes_the_same_bytes() {
-        fn assert_same_encoding(own: &impl serde::Serialize, openrafts: &impl serde::Serialize) {
-            assert_eq!(encode(own), encode(openrafts));
-        }
-        let (request, last) = (append(), Some(AT));
-        assert_same_encoding(&request, &to_append(request.clone()).unwrap());
-        assert_same_encoding(&membership(), &to_membership(membership()).unwrap());
-        for vote in [vote(false), vote(true)] {
-            assert_same_encoding(&vote, &to_vote(&vote).unwrap());
-            for response in [
-                AppendResponse::Success,
-                AppendResponse::PartialSuccess(last),
-                AppendResponse::Conflict,
-                AppendResponse::HigherVote(vote),
-            ] {
-                assert_same_encoding(&response, &to_append_response(&response).unwrap());
-            }
-            for result in [Ok(last), Err(AppendError::Conflict(AT)), Err(AppendError::HigherVote(vote))] {
-                assert_same_encoding(&result, &to_append_result(&result).unwrap());
-            }
-            for ignore_lease in [false, true] {
-                let request = VoteRequest { vote, last, ignore_lease };
-                assert_same_encoding(&request, &to_vote_request(&request).unwrap());
-            }
-            let response = VoteResponse { vote, granted: true, last };
-            assert_same_encoding(&response, &to_vote_response(&response).unwrap());
-            for response in [
-                Ok(()),
-                Err(TransferError::VoteChanged { expected: vote, actual: vote }),
-                Err(TransferError::LogNotFlushed { expected: last, actual: None }),
-            ] {
-                assert_same_encoding(&response, &to_transfer_response(&response).unwrap());
-            }
-        }
-    }
-
     #[test]
     fn conversions_are_lossless() {
         let request = append();
@@ -322,6 +291,12 @@ mod tests {
         assert_eq!(from_snapshot_meta(&to_snapshot_meta(&meta).unwrap()), meta);
         let vote = vote(false);
         assert_eq!(from_vote(&to_vote(&vote).unwrap()), vote);
+        for result in [Ok(Some(AT)), Err(AppendError::Conflict(AT)), Err(AppendError::HigherVote(vote))] {
+            assert_eq!(from_append_result(to_append_result(&result).unwrap()), result);
+        }
+        for response in [AppendResponse::Success, AppendResponse::Conflict, AppendResponse::HigherVote(vote)] {
+            assert_eq!(from_append_response(to_append_response(&response, Some(log_id(AT)), None).unwrap()), response);
+        }
     }
 
     /// Such values can come from a faulty peer or a corrupt log.
@@ -329,6 +304,7 @@ mod tests {
     fn unrepresentable_values_are_rejected() {
         let without_candidate = Vote { voted_for: None, ..vote(true) };
         assert!(to_vote(&without_candidate).is_err());
+        assert!(to_append_response(&AppendResponse::Conflict, None, None).is_err());
         let mut without_node = membership();
         without_node.locations.remove(&ReplicaId(300));
         let mut without_voters = membership();

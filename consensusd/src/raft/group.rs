@@ -28,8 +28,8 @@ use openraft::alias::SnapshotOf;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
-use openraft::raft::{AppendEntriesRequest, Precondition, TransferLeaderRequest, WriteResult};
-use openraft::{EntryPayload, ReadPolicy, SnapshotPolicy};
+use openraft::raft::{AppendEntriesRequest, Precondition, TransferLeaderRequest, WriteOption, WriteResult};
+use openraft::{EntryPayload, SnapshotPolicy};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -49,20 +49,10 @@ pub struct Raft {
     pub(super) sleep: Arc<super::sleep::Sleep>,
     pub(super) has_timers: Arc<AtomicBool>,
     pub(super) contact: super::last_contact::Contact,
-    restored: Option<Restored>,
     own: ReplicaId,
     timeline: Timeline,
     holds: AppliedHolds,
     thread: Thread,
-}
-
-/// The leadership that a replica resumes after a restart.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Restored {
-    /// The term in which the replica is the leader.
-    pub term: u64,
-    /// The last log index at the time of the restart.
-    pub last: u64,
 }
 
 /// The encoded outcome of a proposed command, or an error.
@@ -97,8 +87,8 @@ impl Append {
     }
 }
 
-/// Builds openraft's configuration. `restores` allows a leader to resume its leadership after a restart.
-fn settings(config: &Config, cluster: RandomId, restores: bool) -> Result<openraft::Config, String> {
+/// Builds openraft's configuration. `returns` makes a former leader campaign as it starts.
+fn settings(config: &Config, cluster: RandomId, returns: bool) -> Result<openraft::Config, String> {
     let times = &config.cluster;
     let raft = openraft::Config {
         cluster_name: cluster.to_string(),
@@ -106,7 +96,7 @@ fn settings(config: &Config, cluster: RandomId, restores: bool) -> Result<openra
         election_timeout_min: times.election_timeout_min_ms,
         election_timeout_max: times.election_timeout_max_ms,
         enable_pre_vote: Some(true),
-        enable_leader_restore: Some(restores),
+        enable_leader_restore: Some(returns),
         // MEM-9: resend the missing entries to a follower that was started from an older copy of its data directory.
         // Otherwise the leader would count them as replicated forever. The simulation never starts such a follower, so
         // there a shortened log is a bug that must be detected.
@@ -114,7 +104,7 @@ fn settings(config: &Config, cluster: RandomId, restores: bool) -> Result<openra
         // Let openraft keep sending heartbeats. `Connection` replaces them with pre-votes while no majority responds
         // (LIVE-5).
         quorum_loss_probe_interval: None,
-        backoff: BACKOFF.into(),
+        backoff: Some(BACKOFF.into()),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(ENTRIES_PER_SNAPSHOT),
         // The host purges the log, because it knows which members still need entries.
         max_in_snapshot_log_to_keep: u64::MAX,
@@ -129,8 +119,7 @@ fn settings(config: &Config, cluster: RandomId, restores: bool) -> Result<openra
 /// Returns how openraft confirms leadership before it returns a read index. A recent response from a majority is
 /// sufficient, because [`crate::replica::read_index`] checks afterwards that this replica is still the leader.
 fn linearizer_option() -> LinearizerOption {
-    planted!(LeaseReads => return ReadPolicy::LeaseRead.into());
-    planted!(OldAnswersConfirm => return ReadPolicy::ReadIndex.into());
+    planted!(LeaseReads => return openraft::ReadPolicy::LeaseRead.into());
     LinearizerOption::new(None, true)
 }
 
@@ -148,7 +137,7 @@ fn proposal_result(result: Result<WriteResult<C>, Fatal<C>>) -> ProposalResult {
         Ok(Err(error @ (ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_)))) => {
             Err(ConsensusError::Rejected(error.to_string()))
         }
-        // ONCE-1: the command was not appended. For a client write, openraft 0.10.0-alpha.37 returns this error only
+        // ONCE-1: the command was not appended. For a client write, openraft 0.10.2 returns this error only
         // when it checks that this replica is the leader, may write, and is not transferring leadership. Those checks
         // run before any entry of the batch is appended (`write_entries` and the `expected_leader` check in
         // raft_core.rs). When upgrading openraft, review every place that constructs a `ForwardToLeader`.
@@ -168,20 +157,16 @@ fn text(error: &impl std::fmt::Display) -> String {
 impl Raft {
     /// Starts the replica `own` on the calling thread.
     ///
-    /// `clean` means that no log entry can have been lost, so a leader may resume its leadership (RAFT-3). `restored`
-    /// is the leadership that it resumes.
-    ///
     /// # Errors
     /// Returns an error if openraft rejects the configuration or cannot read the log.
     pub(crate) async fn start(
         own: ReplicaId,
         config: &Config,
-        (clean, restored): (bool, Option<Restored>),
         network: Factory,
         log: LogStore,
         machine: StateMachine,
     ) -> Result<Raft, String> {
-        let settings = settings(config, network.cluster, clean)?;
+        let settings = settings(config, network.cluster, network.return_term.is_some())?;
         let (contact, timeline, holds) = (network.contact.clone(), network.timeline.clone(), machine.holds());
         let raft = openraft::Raft::new(own.0, Arc::new(settings), network, log, machine).await;
         let inner = raft.map_err(|error| text(&error))?;
@@ -191,7 +176,6 @@ impl Raft {
             sleep: Arc::default(),
             has_timers: Arc::new(AtomicBool::new(true)),
             contact,
-            restored,
             own,
             timeline,
             holds,
@@ -295,7 +279,7 @@ impl Raft {
     ) -> Result<BoxStream<'static, Proposed>, String> {
         let commands: Vec<Payload> = commands.map(Payload).collect();
         self.renew_lease().await;
-        let written = self.inner.client_write_many(commands).await;
+        let written = self.inner.client_write_many(commands, WriteOption::default()).await;
         let results = written.map_err(|fatal| text(&fatal))?;
         Ok(results.map(proposed).boxed())
     }
@@ -308,7 +292,7 @@ impl Raft {
     pub async fn read_index(&self) -> Result<LogPosition, ConsensusError> {
         self.renew_lease().await;
         match self.inner.get_read_linearizer(linearizer_option()).await {
-            Ok(linearizer) => Ok(self.not_before_restart(position(linearizer.read_log_id().log_id()))),
+            Ok(linearizer) => Ok(position(linearizer.read_log_id().log_id())),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
                 let leader = forward.leader_node.as_ref().map(|location| location.node);
                 Err(ConsensusError::NotLeader { leader })
@@ -318,23 +302,6 @@ impl Raft {
                 tracing::warn!(%error, "failed to get a read index");
                 Err(ConsensusError::NotReady)
             }
-        }
-    }
-
-    /// LIN-1: raises the read index of a restored leader to at least its last log index at the restart. `at` is
-    /// openraft's read index, with the term in which it was requested.
-    ///
-    /// openraft reuses the old no-op entry and acts on a commit index before persisting it, so its read index may
-    /// precede entries that were acknowledged before the restart. Later terms are not adjusted: they have their own
-    /// no-op entry, and their log may be shorter.
-    pub fn not_before_restart(&self, at: LogPosition) -> LogPosition {
-        planted!(RestoredReads => return at);
-        match self.restored {
-            Some(restored) if restored.term == at.term => {
-                let index = at.index.max(restored.last);
-                LogPosition { index, ..at }
-            }
-            _ => at,
         }
     }
 
@@ -365,8 +332,13 @@ impl Raft {
     /// # Errors
     /// Returns an error if the group has stopped or the request is invalid.
     pub async fn vote(&self, request: &VoteRequest) -> Result<VoteResponse, String> {
-        let request = to_vote_request(request).map_err(|error| text(&error))?;
-        let voted = self.inner.vote(request).await;
+        let mut converted = to_vote_request(request).map_err(|error| text(&error))?;
+        if request.ignore_lease {
+            // openraft ignores a lease only for a transfer by the leader that holds it.
+            let own = self.inner.with_raft_state(|state| *state.vote_ref()).await;
+            converted.leadership_transfer_from = Some(own.map_err(|fatal| text(&fatal))?);
+        }
+        let voted = self.inner.vote(converted).await;
         let voted = voted.map_err(|error| text(&error))?;
         Ok(from_vote_response(&voted))
     }
@@ -432,9 +404,9 @@ impl Raft {
         changed.map(drop).map_err(|error| text(&error))
     }
 
-    /// Sets whether this replica campaigns after an election timeout.
+    /// Sets whether this replica campaigns after an election timeout, provided that it has timers.
     pub fn allow_campaigns(&self, allowed: bool) {
-        self.inner.runtime_config().elect(allowed);
+        self.inner.runtime_config().elect(allowed && self.has_timers());
     }
 
     /// Starts an election immediately.
@@ -449,7 +421,7 @@ impl Raft {
 
     /// Starts a leadership transfer to another replica.
     ///
-    /// Append an entry first: with openraft 0.10.0-alpha.37, a replica that has appended nothing since it started
+    /// Append an entry first: with openraft 0.10.2, a replica that has appended nothing since it started
     /// rejects the transfer regardless of its log.
     ///
     /// # Errors

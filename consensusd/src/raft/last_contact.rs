@@ -1,13 +1,13 @@
 //! Tracks which voters have responded recently, so that a leader without a majority stops renewing its lease.
 //!
-//! openraft tracks similar times, but it drops late responses and can attribute a response to requests that were sent
-//! later.
+//! openraft tracks similar times, but only for Raft's own responses, and without regard to failing streams.
 
 use super::C;
 use super::status::Members;
 use crate::rt;
 use mareedb_ipc::wire::ReplicaId;
 use mareedb_planted::planted;
+use openraft::ServerState;
 use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftMetrics;
@@ -47,6 +47,9 @@ impl StreamFailures {
             && now.saturating_duration_since(self.last) < timeout * STUCK_FOR
     }
 }
+
+/// The error returned when a replica is no longer the leader.
+pub struct Deposed;
 
 /// Tracks a replica's last contact with the other replicas. Clones share the same state.
 #[derive(Clone)]
@@ -192,16 +195,34 @@ impl Contact {
         let _ = rt::timeout(limit, committed).await;
     }
 
-    /// Waits until this replica is in contact with a majority.
-    pub async fn wait_for_quorum(&self) {
+    /// Returns whether this replica's leadership in `term` has ended. The metrics may not show its start yet.
+    pub fn is_deposed(&self, term: u64) -> bool {
+        self.0.metrics.get().is_some_and(|metrics| {
+            let metrics = metrics.borrow_watched();
+            match metrics.state {
+                ServerState::Shutdown => true,
+                ServerState::Leader | ServerState::Candidate => metrics.current_term > term,
+                ServerState::Follower | ServerState::Learner => metrics.current_term >= term,
+            }
+        })
+    }
+
+    /// Waits until this replica, as the leader in `term`, is in contact with a majority.
+    ///
+    /// # Errors
+    /// Returns an error once that leadership has ended.
+    pub async fn wait_for_quorum(&self, term: u64) -> Result<(), Deposed> {
         loop {
             let changed = self.0.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if self.has_quorum() {
-                return;
+            if self.is_deposed(term) {
+                return Err(Deposed);
             }
-            // Recheck periodically, because the set of voters can change without any response arriving.
+            if self.has_quorum() {
+                return Ok(());
+            }
+            // Recheck periodically, because the term and the set of voters can change without any response arriving.
             let _ = rt::timeout(self.0.timeout, changed).await;
         }
     }

@@ -25,7 +25,7 @@ mod status;
 pub mod timeline;
 mod timers;
 
-pub use group::{Append, ProposalResult, Proposed, Raft, Restored};
+pub use group::{Append, ProposalResult, Proposed, Raft};
 pub use status::{Leadership, Members, State, Status, StopReason};
 
 use crate::messages::raft::ReplicaLocation;

@@ -4,8 +4,8 @@ use super::C;
 use super::append_stream::{AppendStream, SILENCE_TIMEOUT_FACTOR};
 use super::catch_up::CatchingUp;
 use super::convert::{
-    from_append, from_vote, from_vote_request, position, to_append_response, to_snapshot_meta, to_transfer_response,
-    to_vote, to_vote_response,
+    OpenAppendError, OpenAppendResult, from_append, from_vote, from_vote_request, position, to_append_response,
+    to_snapshot_meta, to_transfer_response, to_vote, to_vote_response,
 };
 use super::last_contact::Contact;
 use super::overlap::without_known_entries;
@@ -30,8 +30,7 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use std::future::Future;
 use std::io;
@@ -58,7 +57,10 @@ const WRITE_PRIORITY_FACTOR: u32 = 3;
 /// The delay before resending a chunk after an error.
 const CHUNK_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The call timeout, as a multiple of the contact timeout. openraft gives up earlier, but a late response still shows
+/// The delay before a restarted leader repeats a vote request that it could not deliver.
+const VOTE_RETRY_DELAY: Duration = Duration::from_millis(5);
+
+/// The call timeout, as a multiple of the contact timeout. The caller gives up earlier, but a late response still shows
 /// that the replica is reachable.
 const CALL_TIMEOUT_FACTOR: u32 = 4;
 
@@ -88,6 +90,8 @@ pub struct Factory {
     pub catching_up: CatchingUp,
     /// The timestamps of the entries' replication steps.
     pub timeline: Timeline,
+    /// The term in which this replica campaigns as it starts, because it was the leader before (RAFT-3).
+    pub return_term: Option<u64>,
 }
 
 /// The connection to one replica.
@@ -99,6 +103,7 @@ pub struct Connection {
     contact: Contact,
     catching_up: CatchingUp,
     timeline: Timeline,
+    return_term: Option<u64>,
     /// The log length that the replica last acknowledged on any stream of this connection.
     acknowledged: AtomicU64,
 }
@@ -114,6 +119,7 @@ impl RaftNetworkFactory<C> for Factory {
             contact: self.contact.clone(),
             catching_up: self.catching_up.clone(),
             timeline: self.timeline.clone(),
+            return_term: self.return_term,
             acknowledged: AtomicU64::new(0),
         }
     }
@@ -171,7 +177,7 @@ impl Connection {
             if response.is_ok() {
                 contact.responded(route.to);
             }
-            // openraft may have stopped waiting.
+            // The caller may have stopped waiting.
             let _ = sender.send(response);
         });
         match rt::timeout(option.hard_ttl(), receiver).await {
@@ -186,34 +192,33 @@ impl Connection {
         &self,
         request: AppendEntriesRequest<C>,
         option: &RPCOption,
-    ) -> Result<StreamAppendResult<C>, RPCError<C>> {
+    ) -> Result<OpenAppendResult, RPCError<C>> {
         if !self.contact.has_quorum() {
             return self.probe_for_higher_term(&request.vote, option).await;
         }
         let before = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id);
-        let response = self.call(Request::Append(from_append(request)), option).await?;
-        match (&response, before) {
-            // A conflict is impossible if the request has no previous entry.
-            (Response::Append(AppendResponse::Conflict), None) => unexpected(&response),
-            (Response::Append(appended), _) => {
+        match self.call(Request::Append(from_append(request)), option).await? {
+            Response::Append(response) => {
+                let result = to_append_response(&response, before, last).map_err(invalid)?;
                 // A heartbeat refers to the last entry that the receiver acknowledged.
-                if *appended == AppendResponse::Conflict && last.is_none() {
+                if response == AppendResponse::Conflict && last.is_none() {
                     self.warn_of_lost_entries();
                 }
-                let appended = to_append_response(appended).map_err(invalid)?;
-                Ok(appended.into_stream_result(before, last.or(before)))
+                Ok(result)
             }
-            _ => unexpected(&response),
+            other => unexpected(&other),
         }
     }
 
     /// MEM-9: reports a conflict at an entry that the replica has acknowledged. A stream can find and repair the loss
     /// before the next heartbeat does.
-    fn check_for_lost_entries(&self, result: &StreamAppendResult<C>) {
+    fn check_for_lost_entries(&self, result: &OpenAppendResult) {
         match result {
             Ok(Some(matched)) => self.acknowledged.store(matched.index.saturating_add(1), Ordering::Relaxed),
-            Err(StreamAppendError::Conflict(at)) if at.index < self.acknowledged.load(Ordering::Relaxed) => {
+            Err(OpenAppendError::Conflict { log_id: at, .. })
+                if at.index < self.acknowledged.load(Ordering::Relaxed) =>
+            {
                 // The search for the end of the replica's log causes further conflicts.
                 self.acknowledged.store(0, Ordering::Relaxed);
                 self.warn_of_lost_entries();
@@ -235,7 +240,7 @@ impl Connection {
     /// Returns `None` if the receiver does not respond.
     async fn matches(&self, probe: AppendEntriesRequest<C>) -> Option<bool> {
         // LIVE-5
-        self.contact.wait_for_quorum().await;
+        self.contact.wait_for_quorum(from_vote(&probe.vote).term).await.ok()?;
         let request = Request::Append(from_append(probe));
         let addr = self.addr();
         let call = self.rpc.call(PeerChannel::Peer, &addr, self.route, request);
@@ -255,18 +260,31 @@ impl Connection {
         &self,
         own: &VoteOf<C>,
         option: &RPCOption,
-    ) -> Result<StreamAppendResult<C>, RPCError<C>> {
+    ) -> Result<OpenAppendResult, RPCError<C>> {
         let term = from_vote(own).term;
         let campaign = raft::VoteRequest::campaign(term, self.route.from, None);
         match self.call(Request::PreVote(campaign), option).await? {
             Response::Vote(response) if response.vote.term > term => {
                 let vote = to_vote(&response.vote).map_err(invalid)?;
-                Ok(Err(StreamAppendError::HigherVote(vote)))
+                Ok(Err(OpenAppendError::HigherVote(vote)))
             }
             Response::Vote(_) => {
                 Err(RPCError::Network(NetworkError::from_string("no majority has responded recently")))
             }
             other => unexpected(&other),
+        }
+    }
+
+    /// RAFT-3: requests a vote for a leader that has restarted. Earlier releases would honour that leader's own lease
+    /// unless they are told not to. openraft does not repeat the request, and the peers may not be connected yet.
+    async fn request_return(&self, request: raft::VoteRequest, option: &RPCOption) -> Result<Response, RPCError<C>> {
+        let request = Request::Vote(raft::VoteRequest { ignore_lease: true, ..request });
+        let deadline = rt::now() + option.hard_ttl();
+        loop {
+            match self.call(request.clone(), option).await {
+                Err(_) if rt::now() < deadline => rt::sleep(VOTE_RETRY_DELAY).await,
+                result => return result,
+            }
         }
     }
 
@@ -358,8 +376,10 @@ impl Connection {
             let bytes: usize = pairs.map(|(key, value)| key.len() + value.len()).sum();
             if next.is_none() {
                 // LIVE-5: wait for a quorum, because the installation renews the lease.
-                let no_quorum = |_| StreamingError::Network(NetworkError::from_string("no majority is responding"));
-                rt::timeout(CHUNK_TIMEOUT, self.contact.wait_for_quorum()).await.map_err(no_quorum)?;
+                let has_quorum = rt::timeout(CHUNK_TIMEOUT, self.contact.wait_for_quorum(from_vote(&vote).term)).await;
+                if !matches!(has_quorum, Ok(Ok(()))) {
+                    return Err(StreamingError::Network(NetworkError::from_string("no majority is responding")));
+                }
             }
             let request = Request::Snapshot {
                 install,
@@ -410,11 +430,8 @@ impl RaftNetworkV2<C> for Connection {
         &mut self,
         request: AppendEntriesRequest<C>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
-        match self.call(Request::Append(from_append(request)), &option).await? {
-            Response::Append(response) => to_append_response(&response).map_err(invalid),
-            other => unexpected(&other),
-        }
+    ) -> Result<OpenAppendResult, RPCError<C>> {
+        self.append_once(request, &option).await
     }
 
     /// Pipelines requests without waiting for responses. Responses arrive in request order.
@@ -422,7 +439,7 @@ impl RaftNetworkV2<C> for Connection {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<C>, RPCError<C>>>, RPCError<C>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<OpenAppendResult, RPCError<C>>>, RPCError<C>>>
     where
         S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
     {
@@ -430,8 +447,6 @@ impl RaftNetworkV2<C> for Connection {
         let (route, contact, catching_up) = (self.route, self.contact.clone(), self.catching_up.clone());
         let timeline = self.timeline.clone();
         let connection: &'s Connection = self;
-        // Read the first request before opening the stream, because that is where openraft applies its backoff. A
-        // stream that failed earlier would be reopened in a tight loop.
         let opened = async move {
             let mut input = input;
             let Some(first) = input.next().await else {
@@ -447,8 +462,9 @@ impl RaftNetworkV2<C> for Connection {
                 Ok(opened) => opened,
                 Err(error) => return futures::stream::iter([Err(from_rpc_error(error))]).boxed(),
             };
+            let term = from_vote(&first.vote).term;
             let input = futures::stream::iter([first]).chain(input);
-            let appends = AppendStream::new(input, call, responses, contact, catching_up, timeline);
+            let appends = AppendStream::new(term, input, call, responses, contact, catching_up, timeline);
             futures::stream::unfold(appends, move |mut appends| async move {
                 let item = appends.next().await?;
                 if let Ok(result) = &item {
@@ -464,12 +480,14 @@ impl RaftNetworkV2<C> for Connection {
 
     async fn vote(&mut self, request: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, RPCError<C>> {
         let request = from_vote_request(&request);
-        let request = if self.rpc.down_nodes().is_fast_election(self.route.group) {
-            Request::FastVote(request)
+        let response = if self.return_term == Some(request.vote.term) {
+            self.request_return(request, &option).await
+        } else if self.rpc.down_nodes().is_fast_election(self.route.group) {
+            self.call(Request::FastVote(request), &option).await
         } else {
-            Request::Vote(request)
+            self.call(Request::Vote(request), &option).await
         };
-        match self.call(request, &option).await? {
+        match response? {
             Response::Vote(response) => to_vote_response(&response).map_err(invalid),
             other => unexpected(&other),
         }
@@ -574,6 +592,7 @@ mod tests {
             contact: Contact::new(ReplicaId(1), Duration::from_secs(1)),
             catching_up: CatchingUp::default(),
             timeline: Timeline::default(),
+            return_term: None,
         };
         let mut connection = factory.new_client(2, &ReplicaLocation::default()).await;
         let empty_meta = SnapshotMeta { last_applied: None, membership: None };

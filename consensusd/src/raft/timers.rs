@@ -28,6 +28,7 @@ impl Raft {
     pub fn stop_timers(&self) {
         if self.has_timers.swap(false, Relaxed) {
             self.inner.runtime_config().tick(false);
+            self.inner.runtime_config().elect(false);
         }
     }
 

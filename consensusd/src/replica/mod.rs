@@ -30,7 +30,7 @@ use append_stream::IncomingStream;
 use election_cause::ElectionCause;
 use fast_election::FastElection;
 use leader_hint::LeaderHint;
-use mareedb_ipc::wire::stable::command::Rules;
+use mareedb_ipc::wire::stable::command::{Cause, Rules};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::storage::StorageRequest;
@@ -138,6 +138,9 @@ impl Replica {
         rules: Option<Rules>,
     ) -> Replica {
         let election_cause = Arc::new(ElectionCause::default());
+        if started.is_returning {
+            election_cause.set_campaign(Cause::HandOver(node));
+        }
         let replica = Replica(Arc::new(Shared {
             proposals: Proposals::new(
                 started.raft.clone(),

@@ -109,7 +109,6 @@ impl Voters {
         }
         let at = raft.read_index().await?;
         planted!(LeaseReads => return Ok(at));
-        planted!(OldAnswersConfirm => return Ok(at));
         self.confirm_leadership(at.term).await?;
         Ok(at)
     }

@@ -2,12 +2,12 @@
 
 use crate::members::{EtcdRecord, InitialCluster, Member};
 use crate::messages::raft::{Membership, ReplicaLocation, next_era};
+use crate::raft::Raft;
 use crate::raft::catch_up::CatchingUp;
 use crate::raft::last_contact::Contact;
 use crate::raft::log_store::LogStore;
 use crate::raft::network::Factory;
 use crate::raft::state_machine::StateMachine;
-use crate::raft::{Raft, Restored};
 use crate::rpc::PeerRpc;
 use crate::rpc::frame::Route;
 use crate::storage::empty_replica;
@@ -98,6 +98,8 @@ pub struct Started {
     pub catching_up: CatchingUp,
     /// The last entry that storaged had applied.
     pub applied: Option<LogPosition>,
+    /// Whether the replica was the leader before a restart, and campaigns to continue.
+    pub is_returning: bool,
     /// Whether the group is new and another node should become its first leader.
     pub awaits_founder: bool,
     /// The log channel.
@@ -108,8 +110,8 @@ pub struct Started {
     pub rpc: Arc<PeerRpc>,
 }
 
-/// Returns whether the log is certain to be complete, so that a leader may resume without an election. A leader that
-/// had lost its log tail would write different entries at indexes that its followers have already filled (RAFT-3).
+/// Returns whether the log is certain to be complete, so that a former leader can win an election at once (RAFT-3).
+/// Without its log tail, it would lose, and only use up a term.
 ///
 /// The log is complete if the vote was written through the ring that is still in use. That ring holds everything that
 /// was not yet durable, and storaged persists it before reporting the state. `local_generation` and
@@ -120,17 +122,15 @@ pub fn is_clean(
     storage_generation: RandomId,
     is_state_trusted: bool,
 ) -> bool {
-    planted!(RestoreAlways => return true);
     is_state_trusted
         && local_generation == storage_generation
         && state.vote.is_some_and(|(_, operation)| operation.generation == local_generation)
 }
 
-/// Returns the leadership that Raft restores from `state`, provided that it is `clean`.
-fn restored(state: &ReplicaState, clean: bool) -> Option<Restored> {
+/// Returns the term in which a replica campaigns as it starts, if it was the leader and its log is `clean`.
+fn return_term(state: &ReplicaState, clean: bool) -> Option<u64> {
     let (vote, _) = state.vote.filter(|_| clean)?;
-    (vote.committed && vote.voted_for == Some(state.replica))
-        .then(|| Restored { term: vote.term, last: state.last.map_or(0, |last| last.index) })
+    (vote.committed && vote.voted_for == Some(state.replica)).then(|| vote.term + 1)
 }
 
 /// The position of a log's first entry, which holds the initial membership.
@@ -255,7 +255,7 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
     }
     let local_generation = start.link.generation();
     let clean = !fresh && !is_forced && is_clean(&state, local_generation, start.generation, start.is_state_trusted);
-    let restored = restored(&state, clean);
+    let return_term = return_term(&state, clean);
     let cache = usize::try_from(start.config.storage.log_cache_bytes / 2).unwrap_or(usize::MAX);
     let peer = start.rpc.message_max();
     let log = LogStore::recovered(start.link.clone(), &state, cache, peer).with_command_limit(start.rpc.clone());
@@ -274,9 +274,10 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
         contact,
         catching_up: catching_up.clone(),
         timeline: log.timeline().clone(),
+        return_term,
     };
-    let raft = Raft::start(own, &start.config, (clean, restored), network, log.clone(), machine).await?;
-    tracing::info!(group = %start.group, clean, ?restored, last = ?state.last, vote = ?state.vote.map(|(vote, _)| vote), "replica recovered");
+    let raft = Raft::start(own, &start.config, network, log.clone(), machine).await?;
+    tracing::info!(group = %start.group, clean, ?return_term, last = ?state.last, vote = ?state.vote.map(|(vote, _)| vote), "replica recovered");
     if new && start.founder {
         raft.campaign().await?;
     }
@@ -287,6 +288,7 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
         log,
         catching_up,
         applied: state.applied.last_applied,
+        is_returning: return_term.is_some(),
         awaits_founder: new && !start.founder,
         link: start.link,
         storage_session,
@@ -358,7 +360,7 @@ mod tests {
 
     /// RAFT-3
     #[test]
-    fn leadership_is_restored_only_over_the_link_that_carried_the_vote() {
+    fn a_leader_returns_only_over_the_link_that_carried_the_vote() {
         let (local_generation, other) = (RandomId(1), RandomId(2));
         let mut state = empty_replica(GroupId(1), ReplicaId(7), KeyRange::full());
         assert!(!is_clean(&state, local_generation, local_generation, true), "no vote");
@@ -370,11 +372,10 @@ mod tests {
         assert!(!is_clean(&state, local_generation, local_generation, false), "an I/O error");
         assert!(!is_clean(&state, other, other, true), "a replaced link");
         assert!(!is_clean(&state, local_generation, other, true), "the generations differ");
-        assert_eq!(restored(&state, false), None);
-        let expected = Restored { term: 3, last: 5 };
-        assert_eq!(restored(&state, true), Some(expected));
+        assert_eq!(return_term(&state, false), None);
+        assert_eq!(return_term(&state, true), Some(4));
         vote.voted_for = Some(ReplicaId(8));
         state.vote = Some((vote, id(local_generation)));
-        assert_eq!(restored(&state, true), None, "a follower");
+        assert_eq!(return_term(&state, true), None, "a follower");
     }
 }

@@ -1,12 +1,13 @@
 //! Tests failures that only a safety rule prevents, such as divergence after a lost log tail, and stale lease reads.
-//! Each scenario runs once with the rule and once with a fault that disables it, to show that the test detects the
-//! failure.
+//! Unless openraft enforces the rule, its scenario also runs with a fault that disables it, to show that the test
+//! detects the failure.
 
 use crate::cluster::{Cluster, DEFAULT, TIMEOUT, Timing, data_group};
-use mareedb_consensusd::rpc::frame::{Frame, Request, Response};
+use mareedb_consensusd::messages::raft::VoteRequest;
+use mareedb_consensusd::rpc::frame::{Frame, Request, Response, Route};
 use mareedb_ipc::wire::gateway::{Deadline, FromConsensus, ToConsensus};
 use mareedb_ipc::wire::stable::command::LEVEL;
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision, encode};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, Revision, encode};
 use mareedb_planted::Fault;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -65,35 +66,15 @@ fn leader_with_a_lost_log_tail_needs_an_election() {
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 
-/// If a leader resumes despite a lost log tail, the replicas diverge and the checker detects it.
+/// RAFT-3, RAFT-6: a surviving ring holds all replicated entries that are missing from the disk, so the leader wins the
+/// next term before any follower times out.
 #[test]
-fn a_leader_that_is_restored_with_a_lost_log_tail_diverges() {
-    let planted = Some(Fault::RestoreAlways);
-    let mut found = Vec::new();
-    for _ in 0..4 {
-        let mut cluster = Cluster::form(&DEFAULT, planted);
-        let (leader, _) = lose_an_entry(&mut cluster, true);
-        // The write may fail, because Raft may detect that its log is inconsistent.
-        while cluster.try_write(leader, "after", "2").is_err_and(|error| error.contains("NotReady")) {
-            std::thread::yield_now();
-        }
-        found = cluster.violations();
-        if !found.is_empty() {
-            break;
-        }
-    }
-    assert!(!found.is_empty(), "no divergence was detected: does another rule also prevent it?");
-}
-
-/// RAFT-6: a surviving ring holds all replicated entries that are missing from the disk, so the leader resumes in the
-/// same term.
-#[test]
-fn leader_whose_ring_survives_resumes_its_term() {
+fn leader_whose_ring_survives_returns_in_the_next_term() {
     // No follower may time out while the leader restarts.
     let mut cluster = Cluster::form(&LONG_TIMEOUTS, None);
     let (leader, term) = lose_an_entry(&mut cluster, false);
     assert_eq!(cluster.write(&[leader], "after", "2"), leader);
-    assert_eq!(cluster.term(leader), term);
+    assert_eq!(cluster.term(leader), term + 1);
     assert_eq!(cluster.read(leader, "unflushed").unwrap().as_deref(), Some("x"));
     // Restart only consensusd, and then only storaged.
     cluster.kill_consensus(leader);
@@ -103,7 +84,7 @@ fn leader_whose_ring_survives_resumes_its_term() {
     cluster.start_write(leader, "meanwhile", "4");
     cluster.start_storage(leader);
     assert_eq!(cluster.write(&[leader], "at last", "5"), leader);
-    assert_eq!(cluster.term(leader), term);
+    assert_eq!(cluster.term(leader), term + 2);
     let map = cluster.settle(&[0, 1, 2]);
     for key in ["before", "unflushed", "after", "again", "meanwhile", "at last"] {
         assert!(map.contains_key(key.as_bytes()), "{key} is lost");
@@ -114,11 +95,25 @@ fn leader_whose_ring_survives_resumes_its_term() {
 /// Leases much longer than election timeouts, so that another leader can be elected during the old one's lease.
 const LONG_LEASE: Timing = Timing { heartbeat_ms: 50, min_ms: 200, max_ms: 1500 };
 
-/// Isolates the leader and restarts a voter, which forgets the lease and helps to elect a new leader. Returns the old
-/// leader's response to a read that starts after the new leader has acknowledged a write.
+/// Makes a voter grant its vote despite the leader's lease, as it does if the leader's node refuses connections.
+fn break_lease(cluster: &Cluster, voter: usize, candidate: usize) {
+    let (cluster_id, from, to, term) = cluster.network().wait("the replicas", |views| {
+        let replica = |node| Some(data_group(views.get(&node)?)?.local.as_ref()?.replica);
+        let view = views.get(&voter)?;
+        Some((view.me.cluster?, replica(candidate)?, replica(voter)?, data_group(view)?.term))
+    });
+    let last = LogPosition { term, index: last_index(cluster, voter) };
+    let request =
+        Request::Vote(VoteRequest { ignore_lease: true, ..VoteRequest::campaign(term + 1, from, Some(last)) });
+    let route = Route { cluster: cluster_id, group: FIRST_DATA_GROUP, from, to };
+    cluster.network().inject(voter, candidate, encode(&Frame::Request { route, call: u64::MAX, request }));
+}
+
+/// Isolates the leader, and has a voter break its lease and help to elect a new leader. Returns the old leader's
+/// response to a read that starts after the new leader has acknowledged a write.
 fn read_at_a_deposed_leader(cluster: &mut Cluster, round: u32) -> Result<Option<String>, String> {
     let old = cluster.leader();
-    let (restarted, rival) = ((old + 1) % 3, (old + 2) % 3);
+    let (voter, rival) = ((old + 1) % 3, (old + 2) % 3);
     cluster.write(&[old], "key", &format!("old {round}"));
     cluster.settle(&[0, 1, 2]);
     // The rival campaigns unsuccessfully, because the other voter honours the leader's lease.
@@ -131,10 +126,9 @@ fn read_at_a_deposed_leader(cluster: &mut Cluster, round: u32) -> Result<Option<
     while std::time::Instant::now() < until {
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
-    cluster.network().cut(old, restarted);
-    cluster.kill_consensus(restarted);
-    cluster.start_consensus(restarted);
-    cluster.write(&[rival, restarted], "key", &format!("new {round}"));
+    cluster.network().cut(old, voter);
+    break_lease(cluster, voter, rival);
+    cluster.write(&[rival, voter], "key", &format!("new {round}"));
     let response = cluster.read(old, "key");
     cluster.network().heal();
     response
@@ -185,8 +179,8 @@ const LONG_TIMEOUTS: Timing = Timing { heartbeat_ms: 100, min_ms: 1000, max_ms: 
 
 /// Deposes the leader while both followers' responses to an append are in flight. The responses arrive after a read has
 /// started on the old leader. Returns the result of that read.
-fn read_while_old_responses_arrive(planted: Option<Fault>) -> Result<Option<String>, String> {
-    let attempt = |_| try_old_responses(&mut Cluster::form(&LONG_TIMEOUTS, planted));
+fn read_while_old_responses_arrive() -> Result<Option<String>, String> {
+    let attempt = |_| try_old_responses(&mut Cluster::form(&LONG_TIMEOUTS, None));
     (0..8).find_map(attempt).expect("no election finished in time")
 }
 
@@ -227,8 +221,8 @@ fn try_old_responses(cluster: &mut Cluster) -> Option<Result<Option<String>, Str
         return None;
     }
     let read = cluster.start_read(old);
-    // The first response commits the entry. The second is counted towards the append with which Raft announces the
-    // commit.
+    // The first response commits the entry. The second could be mistaken for a response to the append with which
+    // Raft announces the commit.
     cluster.network().release_one(others[0]);
     cluster.disk(old).wait("the entry to be committed", |content| {
         let state = &content.groups[&FIRST_DATA_GROUP].state;
@@ -241,22 +235,8 @@ fn try_old_responses(cluster: &mut Cluster) -> Option<Result<Option<String>, Str
 /// LIN-1, RAFT-4: responses to appends that predate a read do not confirm leadership for that read.
 #[test]
 fn old_responses_confirm_no_read() {
-    let response = read_while_old_responses_arrive(None);
+    let response = read_while_old_responses_arrive();
     assert!(response.is_err(), "the deposed leader served a read: {response:?}");
-}
-
-/// If reads rely only on the Raft library's read index, the test detects a stale read.
-#[test]
-fn with_the_librarys_read_index_old_responses_confirm_a_read() {
-    let mut responses = Vec::new();
-    for _ in 0..6 {
-        let response = read_while_old_responses_arrive(Some(Fault::OldAnswersConfirm));
-        if response == Ok(Some("old".into())) {
-            return;
-        }
-        responses.push(response);
-    }
-    panic!("no read was stale: {responses:?}");
 }
 
 /// Delays all frames to the leader while it has a write to replicate. Returns the new leader, if one is elected within

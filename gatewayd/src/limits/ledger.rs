@@ -74,7 +74,7 @@ impl Ledger {
     /// Reserves `bytes` regardless of the waiters, unless more than `reserved_max` are already reserved.
     pub(crate) fn add_unless_above(&self, bytes: usize, reserved_max: usize) -> bool {
         let add = |reserved: usize| reserved.checked_add(bytes).filter(|_| reserved <= reserved_max);
-        self.reserved.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add).is_ok()
+        self.reserved.try_update(Ordering::SeqCst, Ordering::SeqCst, add).is_ok()
     }
 
     /// Reserves `bytes` if they fit. Any size fits while three quarters of the limit are free, so nobody waits forever.

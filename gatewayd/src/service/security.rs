@@ -94,7 +94,7 @@ pub(crate) fn start(router: Arc<Router>) -> Result<(), DaemonError> {
     crate::auth::follow_users_marker(&router.access);
     tokio::spawn(warn_if_open(router.clone()));
     tokio::spawn(async move {
-        for polls in 0_u64.. {
+        for polls in 0..u64::MAX {
             if polls % WARNING_POLLS == 0 {
                 for finding in crate::diagnostics::expiries("this node", &status(&router), wall_ms()) {
                     tracing::warn!("{} (docs/tls.md)", finding.message);

@@ -64,6 +64,7 @@ fn reason(view: &ClusterView, election: &Election) -> String {
         Cause::Silence(node) if node == election.node => "its leadership had lapsed".into(),
         Cause::Silence(node) => format!("nothing was heard of {}", node_name(view, node)),
         Cause::Refused(node) => format!("{} refused connections", node_name(view, node)),
+        Cause::HandOver(node) if node == election.node => "its consensusd restarted".into(),
         Cause::HandOver(node) => format!("{} handed over", node_name(view, node)),
     }
 }

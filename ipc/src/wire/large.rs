@@ -9,6 +9,7 @@ use postcard::ser_flavors::Flavor;
 use serde::de::{DeserializeOwned, Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::cell::RefCell;
+use std::convert::Infallible;
 use std::fmt;
 
 /// The field size from which copying costs more than avoiding the copy.
@@ -66,16 +67,18 @@ struct Sizes {
 
 impl Flavor for Sizes {
     type Output = Sizes;
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
     #[inline]
-    fn try_push(&mut self, _: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, _: u8) -> Result<(), Infallible> {
         self.small += 1;
         self.len += 1;
         Ok(())
     }
 
     #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         self.len += bytes.len();
         if take_field(bytes).is_none() {
             self.small += bytes.len();
@@ -83,7 +86,7 @@ impl Flavor for Sizes {
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<Sizes> {
+    fn finalize(self) -> Result<Sizes, Infallible> {
         Ok(self)
     }
 }
@@ -96,14 +99,16 @@ struct Parts<'a> {
 
 impl Flavor for Parts<'_> {
     type Output = ();
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
     #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
         self.small.try_push(byte)
     }
 
     #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         if let Some(field) = take_field(bytes) {
             self.large.push((self.small.0.len(), field));
             return Ok(());
@@ -111,7 +116,7 @@ impl Flavor for Parts<'_> {
         self.small.try_extend(bytes)
     }
 
-    fn finalize(self) -> postcard::Result<()> {
+    fn finalize(self) -> Result<(), Infallible> {
         Ok(())
     }
 }

@@ -33,37 +33,43 @@ pub use ids::*;
 pub use large::{Encoded, decode_record};
 
 use postcard::ser_flavors::{Flavor, Size};
+use postcard::{DecodeError, DeserializerError};
 use serde::{Deserialize, Serialize};
+use std::convert::Infallible;
 
 /// An error from decoding a message.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot decode {expected}: {source}")]
+#[error("cannot decode {expected}: {reason}")]
 pub struct WireError {
     /// The type that was expected.
     pub expected: &'static str,
-    /// The decoder's error.
-    pub source: postcard::Error,
+    /// What is wrong with the bytes.
+    pub reason: &'static str,
 }
+
+const TRUNCATED: &str = "the data ends too early";
 
 /// A postcard flavor that appends whole slices. The built-in flavor appends them byte by byte.
 struct Appender<'a>(&'a mut Vec<u8>);
 
 impl Flavor for Appender<'_> {
     type Output = ();
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
     #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
         self.0.push(byte);
         Ok(())
     }
 
     #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         self.0.extend_from_slice(bytes);
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<()> {
+    fn finalize(self) -> Result<(), Infallible> {
         Ok(())
     }
 }
@@ -101,7 +107,16 @@ pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
 /// Returns an error if `bytes` does not start with a valid message.
 pub fn decode_first<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<(T, &'a [u8]), WireError> {
     let expected = std::any::type_name::<T>();
-    postcard::take_from_bytes::<T>(bytes).map_err(|source| WireError { expected, source })
+    postcard::take_from_bytes::<T>(bytes).map_err(|error| {
+        // postcard's own messages are only the names of its variants.
+        let reason = match error {
+            DeserializerError::Decode(DecodeError::Pop(_)) => TRUNCATED,
+            DeserializerError::Decode(DecodeError::BadUtf8) => "a string is not valid UTF-8",
+            DeserializerError::Decode(_) => "a field has an invalid encoding",
+            _ => "a field has an unknown variant or an invalid value",
+        };
+        WireError { expected, reason }
+    })
 }
 
 /// Decodes exactly one message.
@@ -113,7 +128,7 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, WireError> {
     if rest.is_empty() {
         Ok(message)
     } else {
-        Err(WireError { expected: std::any::type_name::<T>(), source: postcard::Error::DeserializeBadEncoding })
+        Err(WireError { expected: std::any::type_name::<T>(), reason: "further bytes follow the message" })
     }
 }
 

@@ -6,7 +6,7 @@ pub const BYTES_MAX: usize = 4_096;
 /// Decodes UTF-8 (with an optional byte-order mark) or UTF-16 (with one), and falls back to Latin-1.
 fn decode(bytes: &[u8]) -> Option<String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let pairs = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
+        let pairs = bytes.as_chunks().0.iter().copied().map(unit);
         String::from_utf16(&pairs.collect::<Vec<u16>>()).ok()
     };
     match bytes {

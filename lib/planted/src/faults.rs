@@ -18,12 +18,8 @@ macro_rules! faults {
 
 faults! {
     // The simulation detects these faults.
-    /// A restarted leader resumes without an election even though the tail of its log may be lost (RAFT-3).
-    RestoreAlways,
     /// Linearizable reads rely on the leader lease instead of contacting a majority (RAFT-4).
     LeaseReads,
-    /// A leader that was restored without an election uses the Raft library's read index (LIN-1).
-    RestoredReads,
     /// A vote response is sent before the vote is durable (RAFT-1).
     VoteNotAwaited,
     /// An append is acknowledged before it is durable (RAFT-2).
@@ -54,8 +50,6 @@ faults! {
     /// If storaged crashes while a replica is starting, entries are reapplied only up to the position in the Raft
     /// metrics, which are still empty (LIVE-4).
     StartedShown,
-    /// Responses to appends that predate a read count as confirmation of leadership (RAFT-4).
-    OldAnswersConfirm,
     /// A leader renews its lease without responses from a majority (LIVE-5).
     LeadsUnheard,
     /// An append stream is closed, and its entries are resent, whenever a response is late (LIVE-6).

@@ -81,8 +81,8 @@ async fn raft_rounds(args: &Args, cluster: &mut Cluster, load: &Load, failure: F
             let (median, maximum) = median_and_max_stall_ms(&matching);
             let unchanged = matching.iter().filter(|round| round.kept_leader()).count();
             println!(
-                "{daemon:<11} {:<9} longest delay per client: median {median:.1} ms, maximum {maximum:.1} ms; term \
-                 and leader unchanged {unchanged}/{}",
+                "{daemon:<11} {:<9} longest delay per client: median {median:.1} ms, maximum {maximum:.1} ms; leader \
+                 unchanged {unchanged}/{}",
                 format!("{role:?}").to_lowercase(),
                 matching.len()
             );

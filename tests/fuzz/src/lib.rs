@@ -67,7 +67,7 @@ pub fn start(name: &str) {
 
 /// Decodes the next value in a postcard stream. Returns `None` if no further value can be decoded.
 pub(crate) fn next<T: DeserializeOwned>(bytes: &mut &[u8]) -> Option<T> {
-    let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
+    let (value, rest) = mareedb_ipc::wire::decode_first(bytes).ok()?;
     *bytes = rest;
     Some(value)
 }

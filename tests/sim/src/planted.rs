@@ -36,12 +36,10 @@ const NEEDS_HAZARD: [Fault; 12] = [
 /// causes. The table in docs/internals/simulation.md must match.
 pub fn symptoms(fault: Fault) -> &'static [&'static str] {
     match fault {
-        Fault::RestoreAlways | Fault::AppendNotAwaited => &["RAFT-2", "RAFT-7"],
+        Fault::AppendNotAwaited => &["RAFT-2", "RAFT-7"],
         Fault::TruncationIgnored => &["RAFT-2"],
         // The revision checker may also detect a stale read.
-        Fault::LeaseReads | Fault::RestoredReads | Fault::ReadsUnapplied | Fault::OldAnswersConfirm => {
-            &["LIN-1", "LIN-3"]
-        }
+        Fault::LeaseReads | Fault::ReadsUnapplied => &["LIN-1", "LIN-3"],
         // Two leaders in the same term write different entries to the same position.
         Fault::VoteNotAwaited => &["RAFT-1", "RAFT-2"],
         Fault::HeadBeforeDurable => &["RAFT-2", "RAFT-7", "was acknowledged"],
@@ -189,10 +187,8 @@ pub fn is_likely_to_detect(fault: Fault, plan: &Plan) -> bool {
     let is_busy = plan.nodes == 3 && plan.spares == 0 && plan.gap_ms <= 1_000 && plan.think_ms <= 150;
     let has_slow_disks = plan.write_us > 10_000;
     let provokes = match fault {
-        Fault::OldAnswersConfirm => plan.kinds == [Kind::LateResponses] && plan.nodes == 3,
         Fault::ReadsUnapplied => is_busy && plan.share_of(&[Kind::DiskStall]) >= 50,
         Fault::RedeliveryTaken => is_busy && has_slow_disks && plan.share_of(&[Kind::Daemon, Kind::Daemons]) >= 70,
-        Fault::RestoredReads => is_busy && has_slow_disks && plan.share_of(&[Kind::Daemons, Kind::Rings]) >= 50,
         Fault::AppendNotAwaited => {
             is_busy && plan.share_of(&[Kind::Node]) >= 40 && plan.share_of(&[Kind::DiskStall]) >= 25
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 /// The planted faults that need a long simulated run. They are checked by `./test --long`.
-const SLOW_FAULTS: [&str; 14] = [
+const SLOW_FAULTS: [&str; 13] = [
     "DropsUnconfirmed",
     "ForeignKeysRead",
     "ForeignKeysWritten",
@@ -17,7 +17,6 @@ const SLOW_FAULTS: [&str; 14] = [
     "RedeliveryTaken",
     "RejectedSealsCount",
     "RepeatsApplied",
-    "RestoreAlways",
     "SleepsUnconfirmed",
     "TicketCached",
 ];

@@ -210,10 +210,10 @@ async fn a_member_at_an_unknown_address_serves_no_requests() {
     assert!(!cli(&moved.grpc(), &drain).status.success());
     // Configure the other nodes with the new address.
     let hosts: Vec<_> = testbed.cluster.nodes[..3].iter().map(|node| node.host).collect();
-    for index in 0..2 {
-        testbed.cluster.nodes[index].set_peers(&hosts).expect("the configuration file should be accessible");
-        testbed.cluster.nodes[index].kill9().expect("the node should be killed");
-        testbed.cluster.nodes[index].start().expect("the node should start");
+    for node in &mut testbed.cluster.nodes[..2] {
+        node.set_peers(&hosts).expect("the configuration file should be accessible");
+        node.kill9().expect("the node should be killed");
+        node.start().expect("the node should start");
     }
     await_members(&testbed, 2, &["node1", "node2", "node3"]).await;
 }

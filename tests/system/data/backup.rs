@@ -45,7 +45,7 @@ async fn three_nodes_are_backed_up_under_load_and_restored_into_five() {
     // Interrupt the backup and kill its source node. The backup must then resume from another node.
     let (halfway, source) = (Notify::new(), Cell::new(String::new()));
     let load = async {
-        for number in 0_u32.. {
+        for number in 0..u32::MAX {
             db.txn().put("a", number.to_be_bytes()).put("z", number.to_be_bytes()).await.unwrap();
         }
     };

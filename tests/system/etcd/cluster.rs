@@ -204,19 +204,22 @@ async fn the_group_follows_membership_changes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs in ./test --long"]
-async fn killing_the_daemons_of_the_leader_causes_no_election() {
+async fn killing_the_daemons_of_the_leader_keeps_it_in_place() {
     let testbed = etcd_cluster(3, "").await;
     await_one_leader(&testbed).await;
     let (nodes, leader) = (&testbed.cluster.nodes, testbed.cluster.leader().await.unwrap());
     let (leader, follower) = (&nodes[leader], &nodes[(leader + 1) % 3]);
     let term = async || range(follower, "k", 0).await.unwrap().header.unwrap().raft_term;
-    let before = term().await;
+    let mut expected = term().await;
     for (daemon, revision) in DAEMONS.into_iter().zip(2..) {
         let pid = leader.signal_daemon(daemon, Signal::SIGKILL).unwrap();
         assert_eq!(put(follower, "k", daemon).await, revision);
         leader.await_restart(daemon, pid, TIMEOUT).await.unwrap();
         await_json(follower, PARTITIONS, |list| list["etcd"]["state"] == "asleep").await;
-        assert_eq!(term().await, before, "{daemon}");
+        // RAFT-3
+        expected += u64::from(daemon == "consensusd");
+        assert_eq!(term().await, expected, "{daemon}");
+        assert_eq!(follower.get_json(PARTITIONS).await.unwrap()["etcd"]["leader"], leader.name, "{daemon}");
     }
 }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 /// Libraries that are confined to the listed folders, so that they are easy to replace.
 const ONLY_IN: [(&str, &[&str]); 4] = [
     ("malachite", &["consensusd/src/bft/core/"]),
-    ("openraft", &["lib/no-histograms/", "consensusd/src/raft/"]),
+    ("openraft", &["consensusd/src/raft/"]),
     ("glommio", &["storaged/src/shard/"]),
     ("lsm_tree", &["storaged/src/state/", "storaged/tests/crash/"]),
 ];

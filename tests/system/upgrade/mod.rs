@@ -8,9 +8,11 @@ mod data;
 mod etcd_values;
 mod stored;
 
+use crate::support::elections::Evidence;
 use crate::support::releases::{executables, released_server, replace, this_server};
 use crate::support::{TIMEOUT, TestCluster, block_on, healthy, plain_test_cluster_of, run, run_ok, stop_and_verify};
 use mareedb_testbed::cluster::{GRPC_PORT, Node};
+use mareedb_testbed::failover::{Failure, Role, fail_daemon};
 use mareedb_testbed::load::{Load, Plan};
 use mareedb_testbed::tls::Protection;
 use nix::sys::signal::Signal;
@@ -50,6 +52,25 @@ async fn a_cluster_of_the_second_release_with_users_is_upgraded_and_split_under_
     stop_and_verify(&testbed, load).await;
     run_ok(node, &["tamperlock", "seal"]);
     run_ok(node, &["tamperlock", "verify"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn raft_3_a_restarted_leader_returns_among_followers_of_an_earlier_release() {
+    let Some(old) = released_server("0.3.0") else {
+        return;
+    };
+    // A leader that waited for its followers' leases would lose its place, or use up further terms.
+    let mut testbed = healthy(plain_test_cluster_of(old, 3, "")).await;
+    let load = load_on(&testbed, "return-");
+    replace(&mut testbed, 0, &this_server(), &load).await;
+    if testbed.cluster.leader().await != Some(0) {
+        run_ok(&testbed.cluster.nodes[0], &["cluster", "transfer-leadership", "--to", "node1"]);
+    }
+    let round = fail_daemon(&testbed.cluster, &load, "consensusd", Role::Leader, Failure::Crash).await.unwrap();
+    assert_eq!(round.node, "node1");
+    let evidence = Evidence::collect(&testbed.cluster, &round).await;
+    assert!(round.kept_leader() || evidence.explains_elections(), "{round:#?}\n{evidence:#?}");
+    stop_and_verify(&testbed, load).await;
 }
 
 #[test]

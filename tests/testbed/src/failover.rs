@@ -51,9 +51,10 @@ impl Round {
     pub fn stall(&self) -> Duration {
         Duration::from_micros(self.stalls_us.iter().copied().max().unwrap_or(0))
     }
-    /// Returns whether both the leader and the term are unchanged.
+    /// Returns whether the same node has led throughout. A restarted consensusd continues in the next term (RAFT-3).
     pub fn kept_leader(&self) -> bool {
-        self.term.0 == self.term.1 && self.leader.0 == self.leader.1
+        let returns = self.daemon == "consensusd" && self.role == Role::Leader;
+        self.term.0 + u64::from(returns) == self.term.1 && self.leader.0 == self.leader.1
     }
 }
 

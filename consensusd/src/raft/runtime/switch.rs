@@ -23,6 +23,12 @@ impl openraft::Instant for RuntimeInstant {
         // Tokio's `Instant` follows the Tokio clock, which tests may pause.
         RuntimeInstant(world::clock().unwrap_or_else(|| tokio::time::Instant::now().into_std()))
     }
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_add(duration).map(RuntimeInstant)
+    }
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_sub(duration).map(RuntimeInstant)
+    }
 }
 impl Add<Duration> for RuntimeInstant {
     type Output = Self;

@@ -78,8 +78,7 @@ impl Proposals {
                     self.watch_holds();
                     return true;
                 }
-                // This node is no longer the leader or cannot write yet. Raft reports a restored leader before it can
-                // write.
+                // This node is no longer the leader or cannot write yet.
                 Err(error) => {
                     tracing::debug!(term, %error, "failed to write the leader's first entry");
                     rt::sleep(FIRST_ENTRY_RETRY_DELAY).await;

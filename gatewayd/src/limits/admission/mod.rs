@@ -111,7 +111,7 @@ impl Admission {
     /// Counts another slot as in use, unless `limit` already are.
     fn take_below(&self, limit: usize) -> bool {
         let taken = |in_use| (in_use < limit).then_some(in_use + 1);
-        self.in_use.fetch_update(Ordering::SeqCst, Ordering::SeqCst, taken).is_ok()
+        self.in_use.try_update(Ordering::SeqCst, Ordering::SeqCst, taken).is_ok()
     }
 
     /// Returns whether all slots are in use, and records a rejection if they are.

@@ -1,7 +1,7 @@
 //! The schemas of the OpenAPI document. schemars derives those of the documents from their types.
 
 use mareedb_api::rest::{Changes, Order};
-use schemars::r#gen::SchemaSettings;
+use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
@@ -75,7 +75,7 @@ pub(super) fn generator() -> SchemaGenerator {
 pub(super) fn components(mut generator: SchemaGenerator) -> Value {
     // OpenAPI cannot refer to the type of a server-sent event.
     of::<Changes>(&mut generator);
-    let mut all = json!(generator.take_definitions());
+    let mut all = json!(generator.take_definitions(false));
     adapt(&mut all);
     all["Empty"] = json!({ "description": "An empty response.", "type": "object" });
     // schemars has no attributes for the following keywords.
@@ -105,6 +105,7 @@ fn adapt(value: &mut Value) {
         Value::Array(items) => items.iter_mut().for_each(adapt),
         Value::Object(schema) => {
             schema.values_mut().for_each(adapt);
+            unwrap_description(schema);
             adapt_integer(schema);
             adapt_nullable(schema);
             flatten_enum(schema);
@@ -119,13 +120,17 @@ fn adapt(value: &mut Value) {
     }
 }
 
-/// OpenAPI has no unsigned formats, and schemars writes bounds as floating-point numbers.
+/// schemars keeps the line breaks of a comment.
+fn unwrap_description(schema: &mut Map<String, Value>) {
+    if let Some(Value::String(text)) = schema.get_mut("description") {
+        *text = Vec::from_iter(text.split("\n\n").map(|paragraph| paragraph.replace('\n', " "))).join("\n\n");
+    }
+}
+
+/// OpenAPI has no unsigned formats.
 fn adapt_integer(schema: &mut Map<String, Value>) {
     if let Some(format) = schema.get_mut("format").filter(|format| *format == "uint32" || *format == "uint64") {
         *format = json!("int64");
-    }
-    if let Some(minimum) = schema.get("minimum").and_then(|it| it.as_f64()?.to_string().parse::<u64>().ok()) {
-        schema["minimum"] = json!(minimum);
     }
 }
 
@@ -139,7 +144,7 @@ fn adapt_nullable(schema: &mut Map<String, Value>) {
 /// schemars makes a separate alternative of each documented variant.
 fn flatten_enum(schema: &mut Map<String, Value>) {
     let Some(Value::Array(cases)) = schema.get("oneOf") else { return };
-    if let Some(values) = cases.iter().map(|case| case["enum"].get(0).cloned()).collect::<Option<Value>>() {
+    if let Some(values) = cases.iter().map(|case| case.get("const").cloned()).collect::<Option<Value>>() {
         schema.remove("oneOf");
         schema.extend([("type".into(), json!("string")), ("enum".into(), values)]);
     }
@@ -156,6 +161,8 @@ fn omit_null_in_request(schema: &mut Map<String, Value>) {
 /// schemars describes what a reader accepts, but a node always writes the fields that are nullable or have a default.
 fn require_response_fields(schema: &mut Map<String, Value>) {
     let mut required = schema.get("required").and_then(Value::as_array).cloned().unwrap_or_default();
+    // Some client generators order the parameters of a constructor by this list.
+    required.sort_by(|one, other| one.as_str().cmp(&other.as_str()));
     let Some(Value::Object(fields)) = schema.get_mut("properties") else { return };
     for (name, field) in fields {
         let has_default = field.as_object_mut().and_then(|field| field.remove("default")).is_some();

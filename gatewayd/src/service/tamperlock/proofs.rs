@@ -256,7 +256,7 @@ fn size_for_tile(level: u32, tile: u64, width: u64) -> Option<u64> {
 fn bundle(leaves: &[u8]) -> Bytes {
     let length = u16::try_from(LEAF_BYTES).expect("the leaf length fits in a u16");
     let mut bundle = Vec::new();
-    for leaf in leaves.chunks_exact(LEAF_BYTES) {
+    for leaf in leaves.as_chunks::<LEAF_BYTES>().0 {
         bundle.put_u16(length);
         bundle.put_slice(leaf);
     }

@@ -281,7 +281,7 @@ pub enum Cause {
     Silence(NodeId),
     /// The previous leader's node refused connections.
     Refused(NodeId),
-    /// The previous leader, on the given node, transferred leadership.
+    /// The previous leader, on the given node, transferred leadership. If that is the elected node, it has restarted.
     HandOver(NodeId),
 }
 
@@ -428,7 +428,7 @@ pub fn unstamp(payload: &Bytes) -> Result<(Stamp, Command), WireError> {
     let split =
         payload.split_first_chunk::<8>().and_then(|(revision, rest)| Some((revision, rest.first_chunk::<4>()?)));
     let Some((revision, elapsed)) = split else {
-        return Err(WireError { expected: "stamped command", source: postcard::Error::DeserializeUnexpectedEnd });
+        return Err(WireError { expected: "stamped command", reason: crate::wire::TRUNCATED });
     };
     let stamp = Stamp { revision: Revision(u64::from_le_bytes(*revision)), elapsed_ms: u32::from_le_bytes(*elapsed) };
     Ok((stamp, decode_record(&payload.slice_ref(after_stamp(payload).1))?))

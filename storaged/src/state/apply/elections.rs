@@ -12,8 +12,8 @@ use std::ops::Bound;
 /// Maximum number of stored elections. Older ones are removed.
 pub(crate) const ELECTIONS_MAX: u64 = 1_000;
 
-/// Records the election announced by a `Lead` command. Only the first in a term counts, because a restored leader logs
-/// another one.
+/// Records the election announced by a `Lead` command. Only the first in a term counts, because a leader logs another
+/// one when its settings change.
 pub(super) fn record(batch: &mut Batch, node: NodeId, cause: Cause, context: &ApplyContext) -> Result<(), StoreError> {
     if batch.state.elected_term >= context.term {
         return Ok(());

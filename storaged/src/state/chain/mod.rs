@@ -145,7 +145,7 @@ impl Leaves {
         let mut changes = added.hashes.clone();
         if self.open.len() + added.leaves.len() >= TILE_BYTES {
             let leaves = Bytes::from([&self.open[..], &added.leaves].concat());
-            for (number, tile) in (self.open_tile..).zip(leaves.chunks_exact(TILE_BYTES)) {
+            for (number, tile) in (self.open_tile..).zip(leaves.as_chunks::<TILE_BYTES>().0) {
                 changes.push((keys::tile(0, number), Some(leaves.slice_ref(tile))));
             }
         }

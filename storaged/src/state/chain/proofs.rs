@@ -135,8 +135,8 @@ impl ChainReader {
     fn hashes(&self, level: u32, numbers: Range<u64>) -> Result<Vec<Hash>, Failure> {
         if level == 0 {
             let leaves = self.read_leaves(numbers)?;
-            let leaves = leaves.chunks_exact(LEAF_BYTES);
-            return Ok(leaves.map(leaf_hash).collect());
+            let leaves = leaves.as_chunks::<LEAF_BYTES>().0.iter();
+            return Ok(leaves.map(|leaf| leaf_hash(leaf)).collect());
         }
         let from = Bound::Included(keys::tile(level, numbers.start));
         let to = Bound::Excluded(keys::tile(level, numbers.end));

@@ -56,7 +56,7 @@ impl Store {
     pub(crate) fn take_space_changed(&self, unflushed: u64) -> bool {
         const STEP_BYTES: u64 = 2 << 20;
         let update = |last: u64| (last.abs_diff(unflushed) >= STEP_BYTES).then_some(unflushed);
-        self.0.reported_unflushed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update).is_ok()
+        self.0.reported_unflushed.try_update(Ordering::Relaxed, Ordering::Relaxed, update).is_ok()
     }
 
     /// Whether the last cleanup of any replica failed for lack of disk space.

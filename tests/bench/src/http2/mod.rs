@@ -351,7 +351,7 @@ impl Http2 {
                 self.complete(stream, Outcome::Other("stream reset".into()), on_complete);
             }
             kind::SETTINGS if flags & flag::ACK == 0 => {
-                for setting in payload.chunks_exact(6) {
+                for setting in payload.as_chunks::<6>().0 {
                     let value = (&setting[2..]).get_u32();
                     match setting[..2] {
                         [0, 1] if value < TABLE_MIN => self.headers.drop_table(),

@@ -55,6 +55,7 @@ struct Sample {
     create_stall: Duration,
     /// The longest time between two events.
     watch_stall: Duration,
+    /// Whether the group has had an election, other than the one in which a restarted consensusd returns.
     has_election: bool,
 }
 
@@ -148,7 +149,8 @@ async fn kill_and_observe(
     let create_stall = creator.longest_stall(from, from + OBSERVATION).await?;
     let watch_stall = watcher.longest_stall(from, from + OBSERVATION).await?;
     mareedb_testbed::etcd::await_healthy(servers.addrs[leader], RECOVERY_LIMIT).await?;
-    let has_election = servers.etcd_status(follower).await?.raft_term != term;
+    let is_returning = victim == Some("consensusd") && servers.leader(None).await == Some(leader);
+    let has_election = servers.etcd_status(follower).await?.raft_term != term + u64::from(is_returning);
     Ok(Sample { victim, create_stall, watch_stall, has_election })
 }
 

@@ -398,7 +398,7 @@ impl TestCluster {
     /// Undoes one [`TestCluster::hold_down`]. The node restarts when no holds remain.
     pub fn release(&self, at: usize) {
         let holds = &self.slots[at].holds;
-        let _ = holds.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |holds| holds.checked_sub(1));
+        let _ = holds.try_update(Ordering::Relaxed, Ordering::Relaxed, |holds| holds.checked_sub(1));
     }
 
     /// Returns a node's file system, or `None` if the nodes have no dedicated file systems.

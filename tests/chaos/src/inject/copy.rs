@@ -120,8 +120,8 @@ fn number(segment: &Path) -> Option<u64> {
 fn count_batches(segment: &Path) -> io::Result<usize> {
     let number = number(segment).unwrap_or_default().to_le_bytes();
     let bytes = fs::read(segment)?;
-    let is_batch = |block: &&[u8]| block.starts_with(MAGIC) && block[8..16] == number;
-    Ok(bytes.chunks_exact(BLOCK).filter(is_batch).count())
+    let is_batch = |block: &&[u8; BLOCK]| block.starts_with(MAGIC) && block[8..16] == number;
+    Ok(bytes.as_chunks::<BLOCK>().0.iter().filter(is_batch).count())
 }
 
 /// Starts a node on an incomplete copy. The node must either reject the copy with the expected exit code, or rebuild

@@ -41,7 +41,7 @@ pub(super) async fn start(
     for number in 0..HOLDERS {
         let (shared, client) = (shared.clone(), client(number));
         working.spawn(async move {
-            for turn in number.. {
+            for turn in number..usize::MAX {
                 if let Err(error) = hold(&shared, &client, turn).await {
                     record_error(&shared, "lock holder failed", &error);
                 }
@@ -51,7 +51,7 @@ pub(super) async fn start(
     }
     let (own, writer) = (shared.clone(), client(1));
     working.spawn(async move {
-        for number in 0.. {
+        for number in 0..u64::MAX {
             if let Err(error) = put_expiring(&own, &writer, number).await {
                 record_error(&own, "put with a TTL failed", &error);
             }

@@ -91,7 +91,7 @@ fn reset(source: Ipv4Addr, destination: Ipv4Addr, ports: [u8; 4], seq: &[u8], ac
 fn checksum(parts: &[&[u8]]) -> u16 {
     let mut sum: u32 = parts
         .iter()
-        .flat_map(|part| part.chunks_exact(2))
+        .flat_map(|part| part.as_chunks::<2>().0)
         .map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])))
         .sum();
     while sum > 0xffff {

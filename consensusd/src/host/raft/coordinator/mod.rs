@@ -77,13 +77,11 @@ pub(super) fn is_coordinator(cluster: &Cluster, groups: &Groups, sync: &Metadata
     let is_recovering = bootstrap.is_some_and(Bootstrap::is_recovering);
     let meta = groups.get(META_GROUP);
     let term = meta.and_then(|meta| meta.raft().leading_term());
-    // MEM-1: a leader has applied all committed entries once it has applied an entry of its own term. If it
-    // restarted in that term, it must also have applied everything that was in its log.
+    // MEM-1: a leader has applied all committed entries once it has applied an entry of its own term.
     let applied = meta.and_then(Replica::applied);
     let applied = applied.filter(|applied| {
-        let has_applied_all = |meta: &Replica| meta.raft().not_before_restart(*applied) == *applied;
         planted!(RowsOutdated => return true);
-        Some(applied.term) == term && meta.is_some_and(has_applied_all)
+        Some(applied.term) == term
     });
     !is_recovering
         && groups.are_complete()

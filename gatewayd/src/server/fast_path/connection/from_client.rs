@@ -199,7 +199,7 @@ impl Connection {
     /// Queues the client's settings, which take effect once hyper acknowledges them.
     fn queue_settings(&mut self, settings: &[u8]) {
         let mut parsed = Settings::default();
-        for mut entry in settings.chunks_exact(6) {
+        for mut entry in settings.as_chunks::<6>().0.iter().map(|entry| &entry[..]) {
             match (entry.get_u16(), entry.get_u32()) {
                 (setting::INITIAL_WINDOW_SIZE, bytes) => {
                     parsed.stream_window = Some(i64::from(bytes & (u32::MAX >> 1)));

@@ -25,7 +25,7 @@ struct Lock {
 }
 
 pub(super) async fn contend(mut client: Client, first_turn: usize) {
-    for turn in first_turn.. {
+    for turn in first_turn..usize::MAX {
         if let Err(status) = take_turn(&client, turn).await {
             client.fail_over("lock holder failed", &status);
         }

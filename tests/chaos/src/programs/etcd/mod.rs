@@ -96,7 +96,7 @@ impl Client {
     }
 
     async fn write_expiring_keys(mut self) {
-        for number in 0.. {
+        for number in 0..u64::MAX {
             if let Err(status) = self.put_expiring(number).await {
                 self.fail_over("put with a lease failed", &status);
             }

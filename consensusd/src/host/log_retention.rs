@@ -208,7 +208,7 @@ mod tests {
         assert_eq!(files_for_entries(&[], 16), 0, "the size is unknown");
     }
 
-    /// LIVE-4: a restored leader overestimates entry sizes, and would otherwise purge entries that a member is missing.
+    /// LIVE-4: a restarted leader overestimates entry sizes, and would otherwise purge entries that a member is missing.
     #[test]
     fn file_size_decides_whether_a_log_is_full() {
         let has_too_many_entries = ENTRIES_FOR_MEMBERS_MAX + 1;

@@ -57,8 +57,9 @@ const WRITE_PRIORITY_FACTOR: u32 = 3;
 /// The delay before resending a chunk after an error.
 const CHUNK_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The delay before a restarted leader repeats a vote request that it could not deliver.
+/// The first and the longest delay before a restarted leader repeats a vote request that it could not deliver.
 const VOTE_RETRY_DELAY: Duration = Duration::from_millis(5);
+const VOTE_RETRY_DELAY_MAX: Duration = Duration::from_millis(80);
 
 /// The call timeout, as a multiple of the contact timeout. The caller gives up earlier, but a late response still shows
 /// that the replica is reachable.
@@ -136,6 +137,10 @@ pub(super) fn invalid(error: io::Error) -> RPCError<C> {
     RPCError::Network(NetworkError::new(&error))
 }
 
+fn timed_out() -> RPCError<C> {
+    RPCError::Network(NetworkError::from_string("timed out waiting for a response"))
+}
+
 pub(super) fn unexpected<T>(response: &Response) -> Result<T, RPCError<C>> {
     Err(RPCError::Network(NetworkError::from_string(format!("unexpected response {response:?}"))))
 }
@@ -182,7 +187,7 @@ impl Connection {
         });
         match rt::timeout(option.hard_ttl(), receiver).await {
             Ok(Ok(response)) => response.map_err(from_rpc_error),
-            _ => Err(RPCError::Network(NetworkError::from_string("timed out waiting for a response"))),
+            _ => Err(timed_out()),
         }
     }
 
@@ -279,13 +284,19 @@ impl Connection {
     /// unless they are told not to. openraft does not repeat the request, and the peers may not be connected yet.
     async fn request_return(&self, request: raft::VoteRequest, option: &RPCOption) -> Result<Response, RPCError<C>> {
         let request = Request::Vote(raft::VoteRequest { ignore_lease: true, ..request });
-        let deadline = rt::now() + option.hard_ttl();
-        loop {
-            match self.call(request.clone(), option).await {
-                Err(_) if rt::now() < deadline => rt::sleep(VOTE_RETRY_DELAY).await,
-                result => return result,
+        let attempts = async {
+            let mut delay = VOTE_RETRY_DELAY;
+            loop {
+                match self.rpc.call_idempotent(&self.addr(), self.route, request.clone()).await {
+                    Err(error) if error.is_transient() => rt::sleep(delay).await,
+                    result => return result.map_err(from_rpc_error),
+                }
+                delay = VOTE_RETRY_DELAY_MAX.min(delay * 2);
             }
-        }
+        };
+        let response = rt::timeout(option.hard_ttl(), attempts).await.unwrap_or_else(|_| Err(timed_out()))?;
+        self.contact.responded(self.route.to);
+        Ok(response)
     }
 
     async fn storage(&self, request: StorageRequest) -> Result<StorageResponse, StreamingError<C>> {

@@ -1,6 +1,6 @@
 //! Tests failures that only a safety rule prevents, such as divergence after a lost log tail, and stale lease reads.
-//! Unless openraft enforces the rule, its scenario also runs with a fault that disables it, to show that the test
-//! detects the failure.
+//! Unless the Raft library enforces the rule, its scenario also runs with a fault that disables it, to show that the
+//! test detects the failure.
 
 use crate::cluster::{Cluster, DEFAULT, TIMEOUT, Timing, data_group};
 use mareedb_consensusd::messages::raft::VoteRequest;
@@ -90,6 +90,28 @@ fn leader_whose_ring_survives_returns_in_the_next_term() {
         assert!(map.contains_key(key.as_bytes()), "{key} is lost");
     }
     assert_eq!(cluster.violations(), Vec::<String>::new());
+}
+
+/// RAFT-3, LIVE-1: a response is lost if the follower's gatewayd has not reconnected yet.
+#[test]
+fn a_restarted_leader_repeats_the_vote_requests_whose_responses_were_lost() {
+    let mut cluster = Cluster::form(&LONG_TIMEOUTS, None);
+    await_level(&cluster);
+    let leader = cluster.leader_of_all();
+    let term = cluster.term(leader);
+    for follower in [(leader + 1) % 3, (leader + 2) % 3] {
+        let responses = AtomicUsize::new(0);
+        cluster.network().delay(follower, move |_, frame| match frame {
+            Frame::Response { route, response: Response::Vote(_), .. } if route.group == FIRST_DATA_GROUP => {
+                responses.fetch_add(1, Ordering::Relaxed) == 0
+            }
+            _ => false,
+        });
+    }
+    cluster.kill_consensus(leader);
+    cluster.start_consensus(leader);
+    assert_eq!(cluster.write(&[0, 1, 2], "key", "value"), leader);
+    assert_eq!(cluster.term(leader), term + 1);
 }
 
 /// Leases much longer than election timeouts, so that another leader can be elected during the old one's lease.

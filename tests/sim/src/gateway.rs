@@ -344,6 +344,17 @@ fn report_down(cluster: &Cluster, key: ConnectionKey, reason: DownReason) {
     }
 }
 
+/// Breaks the connections to a running node, and refuses the next attempt of each, as a firewall may.
+pub fn refuse_once(cluster: &Rc<Cluster>, number: usize) {
+    let connections = cluster.network.borrow().connections(|key| key.to == number);
+    for key in connections {
+        connection_broke(cluster, key);
+        if cluster.nodes[key.from].daemon(Role::Gateway).is_some() {
+            report_down(cluster, key, DownReason::Refused);
+        }
+    }
+}
+
 /// Closes the connections to a node that is about to move, and reports its old address as refusing connections.
 pub fn leave_address(cluster: &Cluster, number: usize) {
     for from in (0..cluster.nodes.len()).filter(|from| *from != number) {

@@ -133,12 +133,10 @@ impl Nemesis {
                     cluster.network.borrow_mut().open_to(leader);
                 });
             }
-            Kind::LeaseForgotten => {
+            Kind::LeaseBroken => {
                 let leader = self.leader();
                 count.part(self.cut_network(Kind::LeaderCutOff, leader));
-                for other in (0..self.cluster.nodes.len()).filter(|other| *other != leader) {
-                    count.part(self.kill(other, Role::Consensus));
-                }
+                gateway::refuse_once(&self.cluster, leader);
             }
             // This fault is counted when the election happens.
             Kind::AfterElection => self.cluster.kill_after_election.set(true),

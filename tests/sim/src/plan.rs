@@ -36,8 +36,8 @@ pub enum Kind {
     LateResponses,
     /// No node can connect to the leader, but the leader can still connect to others.
     LeaderUnreachable,
-    /// The leader is isolated, and consensusd restarts on the other nodes so that they forget its lease.
-    LeaseForgotten,
+    /// The leader is isolated, and its address refuses connections, so that the other nodes ignore its lease.
+    LeaseBroken,
     /// Most nodes are killed right after the next election.
     AfterElection,
     /// consensusd is killed, and storaged is killed as soon as the restarted consensusd has loaded its state.
@@ -79,7 +79,7 @@ const KINDS: [(Kind, u64); 23] = [
     (Kind::LeaderCutOff, 5),
     (Kind::LateResponses, 5),
     (Kind::LeaderUnreachable, 3),
-    (Kind::LeaseForgotten, 5),
+    (Kind::LeaseBroken, 5),
     (Kind::AfterElection, 3),
     (Kind::StorageAtStart, 3),
     (Kind::Flapping, 2),

@@ -91,12 +91,19 @@ async fn the_leaders_settings_apply_on_all_nodes_until_another_leads() {
         let first = history.last().unwrap();
         assert_eq!(first["reason"], "no leader was known", "{elections_before:#}");
     }
-    // A leader that resumes after a restart of its consensusd does not add an election.
+    // RAFT-3: a leader returns after a restart of its consensusd with one election in each group.
     let leader = &testbed.cluster.nodes[2];
     let before = leader.signal_daemon("consensusd", nix::sys::signal::Signal::SIGKILL).unwrap();
     leader.await_restart("consensusd", before, TIMEOUT).await.unwrap();
     put_ok(leader, "after", b"v").await;
-    assert_eq!(elections(&testbed.cluster, "node3").await, elections_before);
+    let added = poll_until(async || {
+        let after = elections(&testbed.cluster, "node3").await;
+        let added = after["items"].as_array().unwrap().strip_suffix(&items[..]).filter(|added| added.len() == 2);
+        added.map(<[_]>::to_vec).ok_or_else(|| format!("{after:#}"))
+    });
+    for election in added.await {
+        assert!(election["leader"] == "node3" && election["reason"] == "its consensusd restarted", "{election:#}");
+    }
 }
 
 /// A follower does not accept leadership until it has appended an entry since it started.

@@ -118,21 +118,18 @@ async fn execute_kv(
     timeout_ms: Option<u64>,
     mut body: Bytes,
 ) -> Result<Charged<KvResponse>, ApiError> {
-    let next_message = |body: &mut Bytes| {
-        take_message(body, kv.router.body_bytes_max()).map_err(|error| match error {
-            MessageError::TooLarge => kv.router.too_large("message"),
-            MessageError::Malformed(error) => error,
-        })
-    };
+    let message = take_message(&mut body, kv.router.body_bytes_max()).map_err(|error| match error {
+        MessageError::TooLarge => kv.router.too_large("message"),
+        MessageError::Malformed(error) => error,
+    })?;
+    if !body.is_empty() {
+        return Err(ApiError::bad_request("the request has more than one message"));
+    }
     let code = |error: &ApiError| error.code.as_str();
     let label = method.operation().label();
     macro_rules! carry_out {
         ($request:ty, $call:ident) => {{
-            let mut request: $request = crate::limits::decoding::REQUEST_LIMIT.decode(next_message(&mut body)?)?;
-            // Like tonic, this ignores further messages only if they are valid.
-            while !body.is_empty() {
-                let _: $request = crate::limits::decoding::REQUEST_LIMIT.decode(next_message(&mut body)?)?;
-            }
+            let mut request: $request = crate::limits::decoding::REQUEST_LIMIT.decode(message)?;
             deadline::fill_timeout(&kv.router, timeout_ms, &mut request.timeout_ms);
             kv.router.metrics.measure(label, kv.$call(&caller, request), code).await?
         }};

@@ -80,8 +80,6 @@ faults! {
     QuarantineServes,
     /// A replica whose state came from another replica counts as a witness before a seal has confirmed it (TL-3).
     CopiesOutvote,
-    /// Copied states confirm each other although a non-voter differs (TL-3).
-    NonVotersIgnored,
     /// A validator starts without its journal and signs the same height again (BFT-1).
     JournalForgotten,
     /// A vote is sent before it is durable in the journal (BFT-2).
@@ -298,6 +296,7 @@ faults! {
     EmptyEtcdServed,
     EmptyNativeServed,
     LatestDeadlineUsed,
+    NonVotersIgnored,
     OldRetentionCopied,
     /// A partition keeps and sends the history of the keys that it has lost in a split (PART-12).
     ForeignHistoryKept,

@@ -67,7 +67,7 @@ pub fn symptoms(fault: Fault) -> &'static [&'static str] {
         // A historical read returns nothing, or an older version.
         Fault::HistoryEarly => &["LIN-2", "LIN-3"],
         Fault::QuarantineServes => &["TL-4"],
-        Fault::CopiesOutvote | Fault::NonVotersIgnored => &["differs from the majority"],
+        Fault::CopiesOutvote => &["differs from the majority"],
         // Peers report the forgotten vote to the node, unless it signs a conflicting vote first.
         Fault::JournalForgotten | Fault::SentBeforeDurable => &["BFT-1", "BFT-2"],
         Fault::NotAsked => &["BFT-3"],
@@ -164,7 +164,7 @@ pub fn can_detect(fault: Fault, plan: &Plan) -> bool {
         Fault::CopyCounts | Fault::StrangersRefused | Fault::JointStays | Fault::JoinerBegins | Fault::LevelAssumed => {
             plan.spares > 0
         }
-        Fault::QuarantineServes | Fault::CopiesOutvote | Fault::NonVotersIgnored => plan.honest.is_some(),
+        Fault::QuarantineServes | Fault::CopiesOutvote => plan.honest.is_some(),
         Fault::DropsUnconfirmed
         | Fault::SleepsUnconfirmed
         | Fault::PreviousReportCounts
@@ -187,6 +187,7 @@ pub fn is_likely_to_detect(fault: Fault, plan: &Plan) -> bool {
     let is_busy = plan.nodes == 3 && plan.spares == 0 && plan.gap_ms <= 1_000 && plan.think_ms <= 150;
     let has_slow_disks = plan.write_us > 10_000;
     let provokes = match fault {
+        Fault::LeaseReads => is_busy && plan.timing_ms.2 >= 1_000 && plan.share_of(&[Kind::LeaseBroken]) >= 30,
         Fault::ReadsUnapplied => is_busy && plan.share_of(&[Kind::DiskStall]) >= 50,
         Fault::RedeliveryTaken => is_busy && has_slow_disks && plan.share_of(&[Kind::Daemon, Kind::Daemons]) >= 70,
         Fault::AppendNotAwaited => {

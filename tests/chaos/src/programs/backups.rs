@@ -39,7 +39,7 @@ pub(super) async fn take_periodically(shared: Arc<Shared>, client: Client, path:
 /// Takes a new backup of a healed cluster, which must succeed (LIVE-4). Returns the workload's keys in it.
 pub(super) async fn take_final(shared: &Arc<Shared>, client: &Client, path: &Path) -> Result<Contents, Finding> {
     match take(shared, &client.with_timeout(HEAL_TIMEOUT), path).await {
-        Ok(backup) => Ok(backup.into_workload(shared)),
+        Ok(backup) => Ok(backup.into_workload(shared).contents),
         Err(error) => {
             Err(Finding::new("LIVE-4", format!("cannot take a backup after the cluster was healed: {error}")))
         }
@@ -55,14 +55,15 @@ async fn take(shared: &Arc<Shared>, client: &Client, path: &Path) -> Result<Back
 pub(super) async fn read(shared: &Arc<Shared>, path: &Path) -> Result<Backup, BackupError> {
     let (shared, mut reader) = (shared.clone(), backup::open(path, None)?);
     let reading = tokio::task::spawn_blocking(move || -> Result<Backup, BackupError> {
-        let mut contents = Contents::new();
+        let mut backup = Backup::default();
         while let Some(page) = reader.page()? {
             for record in page.records {
                 if let (Some(Record::Item(item)), false) | (Some(Record::EtcdItem(item)), true) =
                     (record.record, shared.uses_etcd)
                     && shared.owns(&item.key)
                 {
-                    contents.insert(item.key.to_vec(), (item.mod_revision, item.value.to_vec()));
+                    backup.contents.insert(item.key.to_vec(), (item.mod_revision, item.value.to_vec()));
+                    backup.versions.insert(item.key.to_vec(), item.version);
                 }
             }
         }
@@ -71,7 +72,7 @@ pub(super) async fn read(shared: &Arc<Shared>, path: &Path) -> Result<Backup, Ba
             (true, Some(etcd)) => etcd.revision,
             (true, None) => return Err(std::io::Error::other("the etcd key space is missing").into()),
         };
-        Ok(Backup { revision, contents })
+        Ok(Backup { revision, ..backup })
     });
     reading.await.map_err(std::io::Error::other)?
 }
@@ -137,7 +138,7 @@ mod tests {
         let watches = shared.seen().take_watches();
         let matches = |revision, written_at| {
             let contents = Contents::from([(b"round/a".into(), (written_at, vec![1]))]);
-            check(&shared, &Backup { revision, contents }, &watches).map(|result| result.is_ok())
+            check(&shared, &Backup { revision, contents, ..Backup::default() }, &watches).map(|result| result.is_ok())
         };
         assert_eq!([matches(13, 12), matches(13, 9)], [Some(true), Some(false)]);
         assert_eq!([matches(23, 22), matches(23, 12)], [Some(true), Some(false)]);

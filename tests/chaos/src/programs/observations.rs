@@ -13,16 +13,19 @@ const ERRORS_MAX: usize = 2000;
 /// Maps each key to the revision of its last write and its value.
 pub(super) type Contents = BTreeMap<Vec<u8>, (u64, Vec<u8>)>;
 
+#[derive(Default)]
 pub(super) struct Backup {
     pub revision: u64,
     pub contents: Contents,
+    /// The number of writes to each key since it was created.
+    pub versions: BTreeMap<Vec<u8>, u64>,
 }
 
 impl Backup {
-    /// Returns the workload's keys, without those of the programs.
-    pub fn into_workload(mut self, shared: &Shared) -> Contents {
+    /// Keeps the workload's keys, and removes those of the programs.
+    pub fn into_workload(mut self, shared: &Shared) -> Backup {
         self.contents.retain(|key, _| key.starts_with(shared.prefixes[0].as_bytes()));
-        self.contents
+        self
     }
 }
 

@@ -1,7 +1,7 @@
 //! Restores a backup into a new cluster of one node, and compares what that cluster serves with the backup.
 
 use super::backups::{self, find_difference};
-use super::observations::{Contents, Shared};
+use super::observations::{Backup, Contents, Shared};
 use crate::checks::{Finding, HEAL_TIMEOUT};
 use crate::client::{Client, Failure, Reply, Request, Target};
 use crate::cluster::TestCluster;
@@ -38,7 +38,7 @@ pub(super) async fn check(cluster: &TestCluster, shared: &Arc<Shared>, path: &Pa
     let workload = backup.into_workload(shared);
     compare(&workload, reader.send_home(&request, HEAL_TIMEOUT).await)?;
     let bulk = cluster.bulk.lock().clone();
-    let keys = workload.len() as u64 + bulk.check_restored(target).await?;
+    let keys = workload.contents.len() as u64 + bulk.check_restored(target).await?;
     drop(new);
     // If removal fails, the next cluster deletes the files.
     let _ = std::fs::remove_dir_all(&options.dir);
@@ -46,14 +46,17 @@ pub(super) async fn check(cluster: &TestCluster, shared: &Arc<Shared>, path: &Pa
 }
 
 /// Compares the keys of a backup with the restored cluster's response to a request for all of them.
-fn compare(backup: &Contents, response: Result<Reply, Failure>) -> Result<(), Finding> {
-    let served: Contents = match response {
-        Ok(Reply::Items(items)) => {
-            items.into_iter().map(|item| (item.key.into_bytes(), (item.revision, item.value.into_bytes()))).collect()
-        }
-        other => return Err(Finding::new("RESTORE", format!("cannot list the restored keys: {other:?}"))),
+fn compare(backup: &Backup, response: Result<Reply, Failure>) -> Result<(), Finding> {
+    let Ok(Reply::Items(items)) = response else {
+        return Err(Finding::new("RESTORE", format!("cannot list the restored keys: {response:?}")));
     };
-    find_difference(backup, &served).map_or(Ok(()), |difference| {
+    let served: Contents =
+        items.iter().map(|item| (item.key.clone().into(), (item.revision, item.value.clone().into()))).collect();
+    let other_version = items.iter().find_map(|item| {
+        let saved = backup.versions.get(item.key.as_bytes()).filter(|saved| **saved != item.version)?;
+        Some(format!("'{}' has version {saved} in the backup, but {} otherwise", item.key, item.version))
+    });
+    find_difference(&backup.contents, &served).or(other_version).map_or(Ok(()), |difference| {
         Err(Finding::new("RESTORE", format!("the restored cluster does not match: {difference}")))
     })
 }
@@ -65,12 +68,18 @@ mod tests {
 
     #[test]
     fn a_restored_cluster_must_serve_exactly_the_keys_of_the_backup() {
-        let backup = Contents::from([(b"a".into(), (5, b"x".into()))]);
+        let contents = Contents::from([(b"a".into(), (5, b"x".into()))]);
+        let backup = Backup { revision: 5, contents, versions: [(b"a".into(), 1)].into() };
         let item =
             |key: &str, revision, value: &str| Item { key: key.into(), value: value.into(), revision, version: 1 };
         assert_eq!(compare(&backup, Ok(Reply::Items(vec![item("a", 5, "x")]))), Ok(()));
-        let wrong =
-            [vec![], vec![item("a", 6, "x")], vec![item("a", 5, "y")], vec![item("a", 5, "x"), item("b", 5, "x")]];
+        let wrong = [
+            vec![],
+            vec![Item { version: 2, ..item("a", 5, "x") }],
+            vec![item("a", 6, "x")],
+            vec![item("a", 5, "y")],
+            vec![item("a", 5, "x"), item("b", 5, "x")],
+        ];
         for response in wrong.into_iter().map(|items| Ok(Reply::Items(items))).chain([Err(Failure::Refused)]) {
             assert_eq!(compare(&backup, response).unwrap_err().invariant, "RESTORE");
         }

@@ -64,7 +64,7 @@ mod tests {
         let shared = Shared::new("s1", false);
         let transfer = vec![change(2, 0, BANK_TOTAL - 7, Some(1)), change(2, 1, 7, Some(1))];
         let contents = transfer.iter().map(|it| (it.key.clone(), (2, it.value.clone().unwrap()))).collect();
-        shared.seen().backups.push(Backup { revision: 2, contents });
+        shared.seen().backups.push(Backup { revision: 2, contents, ..Backup::default() });
         shared.add_watch(0, &shared.prefixes, 0);
         shared.record_message(0, 1, vec![change(1, 0, BANK_TOTAL, None), change(1, 1, 0, None)]);
         shared.record_message(0, 2, transfer);

@@ -290,6 +290,8 @@ faults! {
     LeaderWaitsUnlimited,
     LeaseIgnoresHolds,
     LeaseKeysUnchecked,
+    /// The leaves and idempotency keys in a replica's files are taken for dead data (LIVE-21).
+    LeavesCountAsDead,
     LostReplicaAnswered,
     /// A recovered meta group reuses the ids of the changes that it has lost (REC-7).
     DropAcknowledgedEarly,
@@ -344,6 +346,8 @@ faults! {
     SavedLevelIgnored,
     /// A new partition hashes its parent's data before it has swept it (LIVE-17).
     SealedBeforeSweep,
+    /// The seals of a node's replicas advance together, so that none finishes early (LIVE-20).
+    SealsTakeTurns,
     SecondClusterAccepted,
     SecondKeyUnchecked,
     SetupUnlimited,

@@ -3,25 +3,23 @@
 
 use super::full_disk::FullDisk;
 use super::maintenance::yield_to_writes;
-use super::threads::{Never, Shared};
+use super::threads::{Shared, Wake};
 use crate::exit::ExitReason;
 use crate::state::Store;
 use flume::{Receiver, RecvTimeoutError};
 use mareedb_ipc::world::now;
 use std::time::{Duration, Instant};
 
-/// Interval at which the thread checks for pending seals and scrubs files.
+/// Interval at which the thread scrubs files. A new seal wakes it earlier.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn run(shared: &Shared, jobs: &Receiver<Never>) -> Result<(), ExitReason> {
+pub(super) fn run(shared: &Shared, jobs: &Receiver<Wake>) -> Result<(), ExitReason> {
     yield_to_writes();
     let mut integrity_checker = IntegrityChecker::new();
     let mut pause = INTERVAL;
     loop {
-        match jobs.recv_timeout(pause) {
-            Ok(never) => match never {},
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => return Ok(()),
+        if matches!(jobs.recv_timeout(pause), Err(RecvTimeoutError::Disconnected)) {
+            return Ok(());
         }
         let has_more = integrity_checker.turn(&shared.store)?;
         pause = if has_more { Duration::ZERO } else { INTERVAL };

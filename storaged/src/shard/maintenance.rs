@@ -2,7 +2,7 @@
 //! lost meanwhile, because it is still in the log.
 
 use super::full_disk::FullDisk;
-use super::threads::{Installed, MaintenanceJob, Never, Request, Shared};
+use super::threads::{Installed, MaintenanceJob, Request, Shared, Wake};
 use crate::exit::ExitReason;
 use flume::{Receiver, RecvTimeoutError};
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
@@ -15,6 +15,10 @@ use std::time::{Duration, Instant};
 const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 /// The work since the last flush, which a restart would repeat, that triggers the next flush (LIVE-1).
 pub(super) const REPLAY_TIME_MAX: Duration = Duration::from_millis(50);
+/// Replaces [`REPLAY_TIME_MAX`] in an idle shard, where a flush delays no write.
+const IDLE_REPLAY_TIME_MAX: Duration = Duration::from_millis(5);
+/// A shard is idle if it does less than this work in a [`FLUSH_INTERVAL`]. Even then, its groups may log the time.
+const IDLE_WORK_MAX: Duration = Duration::from_millis(1);
 /// Replaces [`CHECK_INTERVAL`] while entries are being applied.
 const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which the amount of unflushed data is checked.
@@ -40,6 +44,8 @@ pub(super) fn run(shared: &Shared, jobs: &Receiver<MaintenanceJob>) -> Result<()
 pub(super) struct Maintainer {
     last_flush: Instant,
     last_flush_duration: Duration,
+    /// The start of the current interval in which idleness is measured, and the replay time at that start.
+    idle_window: (Instant, Duration),
     flush_full: FullDisk,
     /// `BuildSnapshot` requests that await a response.
     requests: Vec<Request>,
@@ -51,6 +57,7 @@ impl Maintainer {
         Maintainer {
             last_flush: now(),
             last_flush_duration: Duration::ZERO,
+            idle_window: (now(), Duration::ZERO),
             flush_full: FullDisk::default(),
             requests: Vec::new(),
             requests_full: FullDisk::default(),
@@ -82,6 +89,20 @@ impl Maintainer {
         Ok(())
     }
 
+    /// Returns the replay time above which a flush is due.
+    fn replay_time_max(&mut self, replay_time: Duration, now: Instant) -> Duration {
+        let (since, before) = self.idle_window;
+        if now.saturating_duration_since(since) < FLUSH_INTERVAL {
+            return REPLAY_TIME_MAX;
+        }
+        self.idle_window = (now, replay_time);
+        if replay_time.abs_diff(before) < IDLE_WORK_MAX && self.last_flush < since {
+            IDLE_REPLAY_TIME_MAX
+        } else {
+            REPLAY_TIME_MAX
+        }
+    }
+
     /// Runs the flushes that are requested or due. Call this every [`CHECK_INTERVAL`], and after each
     /// [`Maintainer::serve`].
     pub(super) fn flush_due(&mut self, shared: &Shared) -> Result<(), ExitReason> {
@@ -108,8 +129,10 @@ impl Maintainer {
         let due = elapsed > FLUSH_INTERVAL && unflushed > share / 8;
         // A shard may use the budget that the others leave.
         let is_over_budget = unflushed > share && shared.store.unflushed_bytes() > shared.unflushed_bytes_max;
+        let replay_time = replicas.replay_time();
         // Flushing hundreds of trees takes long, and must leave the disk to the log at least half of the time.
-        let is_slow_to_replay = replicas.replay_time() > REPLAY_TIME_MAX && elapsed > 2 * self.last_flush_duration;
+        let is_slow_to_replay =
+            replay_time > self.replay_time_max(replay_time, now()) && elapsed > 2 * self.last_flush_duration;
         if due || is_slow_to_replay || is_over_budget {
             self.last_flush = now();
             let flushed = shared.store.flush_selected(replicas);
@@ -142,15 +165,13 @@ pub(super) fn yield_to_writes() {
 
 /// Garbage-collects old versions and compacts files. This has its own thread, so that flushes never wait for a large
 /// compaction.
-pub(super) fn compact(shared: &Shared, jobs: &Receiver<Never>) -> Result<(), ExitReason> {
+pub(super) fn compact(shared: &Shared, jobs: &Receiver<Wake>) -> Result<(), ExitReason> {
     yield_to_writes();
     let mut full = FullDisk::default();
     let mut pause = COMPACTION_INTERVAL;
     loop {
-        match jobs.recv_timeout(pause) {
-            Ok(never) => match never {},
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => return Ok(()),
+        if matches!(jobs.recv_timeout(pause), Err(RecvTimeoutError::Disconnected)) {
+            return Ok(());
         }
         pause = if compact_once(shared, &mut full)? { Duration::ZERO } else { COMPACTION_INTERVAL };
     }
@@ -170,5 +191,22 @@ pub(super) fn compact_once(shared: &Shared, full: &mut FullDisk) -> Result<bool,
             }
             Ok(result?)
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// LIVE-1
+    #[test]
+    fn a_shard_that_has_become_idle_flushes_what_a_restart_would_repeat() {
+        let (mut maintainer, start) = (Maintainer::new(), now());
+        let mut is_due = |(seconds, micros)| {
+            let replay_time = Duration::from_micros(micros);
+            replay_time > maintainer.replay_time_max(replay_time, start + Duration::from_secs(seconds))
+        };
+        let samples = [(2, 4_000), (4, 4_000), (6, 20_000), (8, 40_000), (9, 40_000), (10, 40_200)];
+        assert_eq!(samples.map(&mut is_due), [false, false, false, false, false, true]);
     }
 }

@@ -47,8 +47,8 @@ pub(super) enum ReadJob {
     Cold(Vec<Plan>),
 }
 
-/// The job type of the compaction and integrity threads, which receive no jobs.
-pub(super) enum Never {}
+/// Ends the pause of the compaction or integrity thread, which find their work by themselves.
+pub(super) struct Wake;
 
 /// A job for the flush thread.
 pub(super) enum MaintenanceJob {
@@ -101,7 +101,7 @@ pub(super) struct Threads {
     pub(super) maintenance: Sender<MaintenanceJob>,
     /// The compaction and integrity threads exit when these senders are dropped.
     #[allow(dead_code, reason = "held only to keep the threads running")]
-    pub(super) periodic: Vec<Sender<Never>>,
+    pub(super) periodic: Vec<Sender<Wake>>,
     pub(super) create: Sender<CreateReplica>,
     pub(super) files: Sender<FileWork>,
 }
@@ -183,7 +183,11 @@ pub(super) fn start(shared: &Shared) -> io::Result<Threads> {
     start_apply(shared)?;
     let mut periodic = vec![with_queue("merge", shared, maintenance::compact)?];
     if shared.shard == FIRST_SHARD {
-        periodic.push(with_queue("audit", shared, integrity_checks::run)?);
+        let audit = with_queue("audit", shared, integrity_checks::run)?;
+        // The store must not keep the thread running.
+        let wake = audit.downgrade();
+        shared.store.set_seal_listener(Arc::new(move || drop(wake.upgrade().map(|audit| audit.send(Wake)))));
+        periodic.push(audit);
     }
     Ok(Threads {
         read: with_queue("read", shared, read)?,

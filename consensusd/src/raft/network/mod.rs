@@ -9,7 +9,7 @@ use super::append_stream::{AppendStream, SILENCE_TIMEOUT_FACTOR};
 use super::catch_up::CatchingUp;
 use super::convert::{
     OpenAppendError, OpenAppendResult, from_append, from_vote, from_vote_request, position, to_append_response,
- to_transfer_response, to_vote, to_vote_response,
+    to_transfer_response, to_vote, to_vote_response,
 };
 use super::last_contact::Contact;
 use super::overlap::without_known_entries;

@@ -245,8 +245,8 @@ mod tests {
     use crate::raft::timeline::Timeline;
     use crate::rpc::command_limit::CommandLimit;
     use mareedb_ipc::testing::NodeInProcess;
-    use mareedb_ipc::wire::{FIRST_DATA_GROUP, ReplicaId};
     use mareedb_ipc::wire::storage::{FromStorage, ToStorage};
+    use mareedb_ipc::wire::{FIRST_DATA_GROUP, ReplicaId};
     use mareedb_ipc::{Channel, Outbox, Receiver, Role};
     use openraft::alias::SnapshotOf;
     use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};

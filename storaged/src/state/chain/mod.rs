@@ -140,6 +140,11 @@ impl Leaves {
         self.oldest_tile * WIDTH
     }
 
+    /// Returns the size of the full tiles that have not been pruned.
+    pub(super) fn stored_bytes(&self) -> u64 {
+        (self.open_tile - self.oldest_tile) * TILE_BYTES as u64
+    }
+
     /// Returns the pairs that a batch must write to store `added`.
     pub(super) fn changes(&self, added: &ChainDelta) -> Vec<Change> {
         let mut changes = added.hashes.clone();

@@ -4,6 +4,7 @@ pub(super) mod compaction;
 pub(super) mod integrity;
 mod read;
 mod received_snapshot;
+mod seals;
 #[cfg(any(feature = "faults", feature = "simulation"))]
 pub(super) mod tampering;
 
@@ -23,10 +24,9 @@ use super::read::changes::Bookmarks;
 use super::read::counts::KeyCounts;
 use super::records::holds::Holds;
 use super::records::{self, StateRecord};
-use super::seal::{Sealed, Sealing};
 use super::tree::{Changes, Pin, Tree};
 use bytes::Bytes;
-use compaction::cleanup::Cleanup;
+use compaction::cleanup::{Cleanup, bookkeeping_bytes};
 use compaction::etcd_grace::DelayedCompaction;
 use compaction::old_versions::GcProgress;
 use compaction::retained_prefixes;
@@ -36,6 +36,7 @@ use mareedb_ipc::wire::tamperlock::ChainState;
 use mareedb_ipc::wire::{GroupId, LogPosition, ReplicaId, Revision};
 use mareedb_ipc::world::now;
 use parking_lot::{Mutex, MutexGuard, RwLock};
+use seals::Seals;
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -87,14 +88,6 @@ pub(super) struct Replica {
     /// The divergence to inject into the next entry, in tests.
     #[cfg(any(feature = "faults", feature = "simulation"))]
     pub(super) next_divergence: Mutex<Option<tampering::Divergence>>,
-}
-
-/// The state of seal computation.
-#[derive(Default)]
-struct Seals {
-    /// The most recently applied seal, which replaces an unfinished one. It is also `None` while a step is running.
-    next: Option<Sealing>,
-    is_stepping: bool,
 }
 
 /// The first outcomes of a call, up to [`OUTCOMES_BYTES_MAX`]. The caller requests the rest again.
@@ -151,6 +144,8 @@ impl Replica {
         let floor = floor.transpose()?.unwrap_or_default();
         drop(pin);
         let chain_size = state.chain.as_ref().map(|chain| chain.tree.size());
+        let disk_bytes = tree.disk_bytes().saturating_sub(bookkeeping_bytes(&state, &leaves));
+        let cleanup = Cleanup::new(disk_bytes, state.data_bytes, state.oldest..state.clock);
         Ok(Replica {
             group: listed.group,
             id: listed.replica,
@@ -159,7 +154,7 @@ impl Replica {
             integrity: SharedIntegrity::new(listed.integrity.clone(), chain_size),
             leaves: Mutex::new(leaves),
             seals: Mutex::default(),
-            cleanup: Mutex::new(Cleanup::new(tree.disk_bytes(), state.data_bytes, state.oldest..state.clock)),
+            cleanup: Mutex::new(cleanup),
             tree,
             floor,
             compaction: state.etcd.map(|_| Mutex::new(DelayedCompaction::new(state.oldest_readable()))),
@@ -346,7 +341,7 @@ impl Replica {
             self.leaves.lock().extend(&finished.added);
             if is_sealed {
                 // Report the seal as in progress now, so that the replica never appears to have missed it.
-                self.seals.lock().is_stepping = true;
+                self.seals.lock().announce();
             }
             drop(state);
             writer.needs_write_back = true;
@@ -354,7 +349,7 @@ impl Replica {
                 self.cleanup.lock().add(finished.superseded_bytes, finished.retained_bytes, self.newest_revision());
             }
             if finished.expired_bytes > 0 {
-                self.cleanup.lock().add_expired(finished.expired_bytes);
+                self.cleanup.lock().add_removed_keys(finished.expired_bytes);
             }
             if has_cleared || has_swept {
                 self.tree.values().reset_usage();
@@ -363,33 +358,10 @@ impl Replica {
             self.written.fetch_add(bytes, Ordering::AcqRel);
             if is_sealed {
                 self.write_back(writer);
-                let sealing = Sealing::new(Arc::new(self.tree.pin()), self.state.read().clone());
-                self.seals.lock().next = Some(sealing);
+                self.start_seal();
             }
         }
         Ok(&entries[taken..])
-    }
-
-    /// Runs one step of the seal computation, and calls `on_done` after the last one. Returns whether steps remain.
-    pub(super) fn seal_step(&self, on_done: impl FnOnce(Sealed) -> Result<(), StoreError>) -> Result<bool, StoreError> {
-        let mut seals = self.seals.lock();
-        let Some(mut sealing) = seals.next.take() else {
-            return Ok(false);
-        };
-        seals.is_stepping = true;
-        let left = MutexGuard::unlocked(&mut seals, || {
-            self.integrity.check()?;
-            match sealing.step(&self.range)? {
-                Some(sealed) => on_done(sealed).map(|()| None),
-                None => Ok(Some(sealing)),
-            }
-        });
-        seals.is_stepping = false;
-        let left = left?;
-        if seals.next.is_none() {
-            seals.next = left;
-        }
-        Ok(seals.next.is_some())
     }
 
     /// Returns the state of the chain, if any, and whether a seal is being computed.
@@ -402,8 +374,7 @@ impl Replica {
             oldest_leaf: self.leaves.lock().oldest(),
             seal: chain.seal,
         });
-        let seals = self.seals.lock();
-        (chain, seals.is_stepping || seals.next.is_some())
+        (chain, self.seals.lock().is_in_progress())
     }
 
     /// Returns a point-in-time view of the chain, or `None` if there is no chain.

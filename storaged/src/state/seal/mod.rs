@@ -18,7 +18,7 @@ use std::sync::Arc;
 use totals::Totals;
 
 /// Bytes hashed per step. Tests use a low value to force several steps.
-const STEP_BYTES: usize = if cfg!(test) { 256 } else { 1 << 20 };
+pub(super) const STEP_BYTES: usize = if cfg!(test) { 256 } else { 1 << 20 };
 
 /// Returns whether a seal covers this key, which it does for all data that replicas must agree on. The chain is covered
 /// through the state record. Old versions are excluded, because replicas collect them at different times.

@@ -1,16 +1,19 @@
 //! Background checks of a node's own state: computing seals and scrubbing files.
 
-use super::Store;
+use super::{Listener, Store};
 use crate::state::error::StoreError;
 use crate::state::replica::Replica;
 use crate::state::seal::Sealed;
 use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, IntegrityStatus};
+use mareedb_planted::planted;
 use std::sync::atomic::Ordering;
 
 /// Maximum number of replicas scrubbed per round. If there are more, they are visited round-robin.
 const SCRUBBED_MAX: usize = 32;
 /// Bytes per round, over all replicas, after which only modified files are read.
 const ROUND_BYTES: u64 = 32 << 20;
+/// The oldest seal gets one of this many steps, so that a stream of smaller ones cannot starve it.
+const OLDEST_SEAL_TURNS: usize = 8;
 
 /// Returns the replicas that a round scrubs. The first may use up the budget, so each of them comes first in turn.
 fn select_for_round<T>(replicas: &mut [T], round: usize) -> &[T] {
@@ -23,15 +26,36 @@ fn select_for_round<T>(replicas: &mut [T], round: usize) -> &[T] {
 }
 
 impl Store {
-    /// Runs one step of each seal computation. Returns whether steps remain. Blocks on disk I/O.
+    /// Sets the callback that runs when a seal has been applied, and [`Store::compute_seals`] has work.
+    pub fn set_seal_listener(&self, listener: Listener) {
+        *self.0.seal_listener.write() = Some(listener);
+    }
+
+    pub(super) fn notify_sealed(&self) {
+        if let Some(listener) = &*self.0.seal_listener.read() {
+            listener();
+        }
+    }
+
+    /// Continues the seals until a step leaves one unfinished. Returns whether steps remain. Blocks on disk I/O.
+    ///
+    /// LIVE-20: seals are computed one after another, small ones first and otherwise the oldest. If they took turns,
+    /// all would finish late, and a restart would lose the work on all of them.
     ///
     /// # Errors
     /// Returns an error if disk I/O fails.
     pub fn compute_seals(&self) -> Result<bool, StoreError> {
-        let mut more = false;
-        for replica in self.all_replicas() {
+        let (mut replicas, mut more) = (self.all_replicas(), false);
+        let is_by_age = self.0.seal_turns.fetch_add(1, Ordering::Relaxed).is_multiple_of(OLDEST_SEAL_TURNS);
+        let place = |(class, applied_at)| (if is_by_age { 0 } else { class }, applied_at);
+        replicas.sort_by_cached_key(|replica| replica.pending_seal().map(place));
+        for replica in replicas {
             let step = replica.seal_step(|sealed| self.record_seal(&replica, sealed));
             more |= self.handle_check_result(&replica, step)? == Some(true);
+            planted!(SealsTakeTurns => continue);
+            if more {
+                break;
+            }
         }
         Ok(more)
     }

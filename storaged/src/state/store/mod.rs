@@ -73,6 +73,8 @@ struct Shared {
     dropped: Mutex<Vec<lifecycle::Dropped>>,
     /// The number of rounds that the scrub has run.
     scrubbed: std::sync::atomic::AtomicUsize,
+    /// The number of calls of [`Store::compute_seals`].
+    seal_turns: std::sync::atomic::AtomicUsize,
     /// See [`Store::take_space_changed`].
     reported_unflushed: std::sync::atomic::AtomicU64,
     /// See [`Store::add_log`].
@@ -80,6 +82,7 @@ struct Shared {
     /// Locked for the maintenance that concerns the whole store, and for all maintenance while disk space is scarce.
     maintenance: Mutex<()>,
     listeners: RwLock<Vec<Listener>>,
+    seal_listener: RwLock<Option<Listener>>,
     /// The first damage that any operation has found.
     damage: OnceLock<Unreadable>,
     chains_changed: AtomicBool,
@@ -87,7 +90,7 @@ struct Shared {
     partitions_changed: AtomicBool,
 }
 
-/// A callback that runs after each batch and each installed snapshot.
+/// A callback for an event in the store, such as an applied batch.
 pub type Listener = Arc<dyn Fn() + Send + Sync>;
 
 impl Shared {
@@ -151,10 +154,12 @@ impl Store {
             damage: OnceLock::new(),
             chains_changed: AtomicBool::new(false),
             changed_chains: Mutex::default(),
+            seal_listener: RwLock::default(),
             partitions_changed: AtomicBool::new(false),
             clones: Mutex::default(),
             dropped: Mutex::default(),
             scrubbed: Default::default(),
+            seal_turns: Default::default(),
             reported_unflushed: Default::default(),
             further_logs: Default::default(),
             maintenance: Mutex::default(),
@@ -274,7 +279,8 @@ impl Store {
                     (state.level, state.partition.splitting.is_some(), state.partition.sweep_from.is_some())
                 })
             };
-            let before = phase();
+            let last_seal = || replica.with_state(|state| state.chain.as_ref()?.seal);
+            let (before, seal_before) = (phase(), last_seal());
             entries = match self.quarantine_on_damage(&replica, replica.apply(entries, results_from, &mut outcomes)) {
                 Ok(None) => continue,
                 Ok(Some(rest)) => rest,
@@ -290,6 +296,9 @@ impl Store {
             }
             if after.0 != before.0 || (before.1, before.2) > (after.1, after.2) {
                 self.mark_partitions_changed();
+            }
+            if last_seal() != seal_before {
+                self.notify_sealed();
             }
             self.notify_applied();
             if entries.is_empty() {

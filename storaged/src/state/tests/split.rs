@@ -167,6 +167,59 @@ fn live_19_an_idle_partition_removes_the_idempotency_keys_that_it_inherited() {
     assert_eq!(remaining_ms(CHILD), None);
 }
 
+/// LIVE-20
+#[test]
+fn live_20_seals_finish_one_after_another() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let seal_after = |group, puts: std::ops::Range<u64>| {
+        apply(&store, group, 1, puts.map(|at| put(at, &format!("{at:04}"))).chain([Command::Seal]));
+    };
+    let is_sealing = |group| store.chain_status(group, None).unwrap().is_sealing;
+    let steps_of = |group| (1..).find(|_| !store.compute_seals().unwrap() || !is_sealing(group)).unwrap();
+    for group in [PARENT, CHILD] {
+        apply(&store, group, 1, [Command::Raise { level: LEVEL }, OPEN]);
+        seal_after(group, 1..30);
+    }
+    let first = steps_of(PARENT);
+    assert!(is_sealing(CHILD) && steps_of(CHILD) >= first / 2, "the seals took turns");
+
+    seal_after(PARENT, 30..300);
+    let small_seals = (0..1_000).take_while(|_| is_sealing(PARENT)).map(|_| {
+        seal_after(CHILD, 30..30);
+        steps_of(CHILD)
+    });
+    assert!(small_seals.count() > 1, "a small seal waited for a large one");
+    assert!(!is_sealing(PARENT), "small seals starved a large one");
+}
+
+#[test]
+fn only_a_seal_wakes_the_thread_that_computes_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, (sender, woken)) = (open(dir.path()), flume::unbounded());
+    store.set_seal_listener(std::sync::Arc::new(move || sender.send(()).unwrap()));
+    apply(&store, PARENT, 1, [Command::Raise { level: LEVEL }, OPEN, put(1, "a")]);
+    assert!(woken.is_empty());
+    apply(&store, PARENT, 1, [Command::Seal, put(2, "b")]);
+    assert_eq!(woken.len(), 1);
+}
+
+/// LIVE-21
+#[test]
+fn live_21_a_restart_does_not_clean_up_leaves_and_idempotency_keys() {
+    for (entries, has_keys) in [(45_000, false), (24_000, true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(dir.path());
+        let delete = |at| write(at, has_keys.then(|| format!("{at:032}")), Op::Delete { key: "missing".into() });
+        apply(&store, PARENT, 0, [Command::Raise { level: LEVEL }, OPEN].into_iter().chain((1..entries).map(delete)));
+        store.flush(PARENT).unwrap();
+        drop(store);
+        let replica = open(dir.path()).replica(PARENT).unwrap();
+        assert!(replica.disk_bytes() > 2 << 20, "{} bytes are too few for a cleanup", replica.disk_bytes());
+        assert!(!replica.cleanup.lock().is_pending(replica.disk_bytes()), "live data was taken for dead");
+    }
+}
+
 #[test]
 fn an_entry_removes_fewer_idempotency_keys_if_their_outcomes_are_large() {
     let dir = tempfile::tempdir().unwrap();

@@ -5,10 +5,14 @@
 //! little time and free space.
 
 use super::Pressure;
+use crate::state::apply::dedup;
+use crate::state::chain::Leaves;
 use crate::state::error::StoreError;
+use crate::state::records::StateRecord;
 use crate::state::replica::Replica;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::world::{is_simulated, now};
+use mareedb_planted::planted;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -34,6 +38,15 @@ const NO_SPACE_PAUSE: Duration = Duration::from_secs(10);
 /// compactions do the work.
 const QUIET_BYTES_PER_SECOND: u64 = 8 << 20;
 const QUIET_TIME: Duration = Duration::from_secs(2);
+/// The space that the two pairs of a short idempotency key take.
+const IDEMPOTENCY_KEY_BYTES: u64 = 100;
+
+/// LIVE-21: estimates the bytes besides the data that no cleanup can reclaim. A small partition may consist mostly of
+/// the leaves and idempotency keys that it has inherited.
+pub(in crate::state::replica) fn bookkeeping_bytes(state: &StateRecord, leaves: &Leaves) -> u64 {
+    planted!(LeavesCountAsDead => return 0);
+    state.idempotency_keys * IDEMPOTENCY_KEY_BYTES + leaves.stored_bytes()
+}
 
 /// Tracks the data that a replica has superseded since its last cleanup.
 #[derive(Debug, Default)]
@@ -45,6 +58,10 @@ pub(crate) struct Cleanup {
     retained_at: Revision,
     /// Bytes that have expired from the history.
     expired: u64,
+    /// The part of `expired` that consists of idempotency keys.
+    removed_keys: u64,
+    /// Whether many expired idempotency keys are still to be removed.
+    has_key_backlog: bool,
     /// Whether to start a cleanup regardless of the counters.
     is_requested: bool,
     /// Whether the disk is so full that puts are rejected.
@@ -72,7 +89,7 @@ struct Pass {
 
 impl Cleanup {
     /// Creates the tracker. The counters are not persisted, so they start from the disk usage that exceeds the data and
-    /// its usual overhead.
+    /// its usual overhead. `disk_bytes` excludes the [`bookkeeping_bytes`].
     pub(crate) fn new(disk_bytes: u64, data_bytes: u64, history: Range<Revision>) -> Cleanup {
         let (mut cleanup, excess) = (Cleanup::default(), disk_bytes.saturating_sub(data_bytes + data_bytes / 4));
         let step = history.end.0.saturating_sub(history.start.0) / INITIAL_MARKS;
@@ -105,9 +122,10 @@ impl Cleanup {
         }
     }
 
-    /// Counts bytes that were removed without entering the history.
-    pub(crate) fn add_expired(&mut self, bytes: u64) {
+    /// Counts the bytes of removed idempotency keys, which have no history.
+    pub(crate) fn add_removed_keys(&mut self, bytes: u64) {
         self.expired += bytes;
+        self.removed_keys += bytes;
     }
 
     /// Counts bytes that have expired from the history of a retained prefix.
@@ -181,8 +199,11 @@ impl Cleanup {
     }
 
     fn should_start(&mut self, now: Instant, disk_bytes: u64, written: u64) -> bool {
+        // A backlog of keys counts only when it is finished, or its tables would be rewritten several times.
+        let postponed = if self.has_key_backlog && !self.is_urgent { self.removed_keys } else { 0 };
+        let expired = self.expired.saturating_sub(postponed);
         self.paused_until.is_none_or(|until| now >= until)
-            && (self.is_requested || self.expired >= self.due_bytes(disk_bytes) && self.is_quiet(now, written))
+            && (self.is_requested || expired >= self.due_bytes(disk_bytes) && self.is_quiet(now, written))
     }
 }
 
@@ -202,8 +223,10 @@ impl Replica {
 
     /// Schedules a cleanup after keys were removed without history, as after a split, unless there is little to gain.
     pub(crate) fn request_cleanup(&self) {
-        let disk_bytes = self.disk_bytes() + self.unflushed();
-        let excess = disk_bytes.saturating_sub(self.with_state(|state| state.data_bytes));
+        let (data_bytes, bookkeeping) =
+            self.with_state(|state| (state.data_bytes, bookkeeping_bytes(state, &self.leaves.lock())));
+        let disk_bytes = (self.disk_bytes() + self.unflushed()).saturating_sub(bookkeeping);
+        let excess = disk_bytes.saturating_sub(data_bytes);
         let mut cleanup = self.cleanup.lock();
         // Hundreds of small partitions would each read their parent's dead keys into the block cache.
         let is_mostly_dead = excess > SWEPT_BYTES_MIN.max(disk_bytes / 2);
@@ -215,8 +238,9 @@ impl Replica {
     /// Runs the next cleanup step, if one is due. Returns whether there may be more work. Blocks on disk I/O.
     pub(crate) fn clean_up(&self, pressure: Pressure) -> Result<bool, StoreError> {
         let (horizon, disk_bytes) = (self.gc_progress.lock().horizon().revision, self.disk_bytes());
+        let has_key_backlog = self.with_state(dedup::ms_until_expiry) == Some(0);
         let mut cleanup = self.cleanup.lock();
-        cleanup.is_urgent = pressure == Pressure::Full;
+        (cleanup.is_urgent, cleanup.has_key_backlog) = (pressure == Pressure::Full, has_key_backlog);
         if !cleanup.is_urgent {
             (cleanup.is_out_of_space, cleanup.is_flushed) = (false, false);
         }
@@ -253,7 +277,7 @@ impl Replica {
         // expired, because each flush adds a run to level 0.
         let is_flushed = {
             let cleanup = &mut *self.cleanup.lock();
-            cleanup.is_requested = false;
+            (cleanup.is_requested, cleanup.removed_keys) = (false, 0);
             std::mem::take(&mut cleanup.expired) == 0 && cleanup.is_flushed
         };
         let flushed = if is_flushed { Ok(()) } else { self.flush_for_cleanup() };
@@ -304,6 +328,20 @@ mod tests {
         assert!(cleanup.marks.len() <= MARKS_MAX);
         cleanup.advance(Revision(2));
         assert_eq!(cleanup.expired, 900 * MIB);
+    }
+
+    #[test]
+    fn a_backlog_of_idempotency_keys_causes_one_cleanup_unless_the_disk_is_full() {
+        let starts = |(has_key_backlog, is_urgent, history_bytes)| {
+            let start = Instant::now();
+            let rate_window = Some((start, 0));
+            let mut cleanup =
+                Cleanup { has_key_backlog, is_urgent, expired: history_bytes, rate_window, ..Cleanup::default() };
+            cleanup.add_removed_keys(3 * MIB);
+            cleanup.should_start(start + QUIET_TIME, 10 * MIB, 0)
+        };
+        let cases = [(true, false, 0), (false, false, 0), (true, true, 0), (true, false, 3 * MIB)];
+        assert_eq!(cases.map(starts), [false, true, true, true]);
     }
 
     #[test]

@@ -207,10 +207,12 @@ fn only_a_seal_wakes_the_thread_that_computes_it() {
 /// LIVE-21
 #[test]
 fn live_21_a_restart_does_not_clean_up_leaves_and_idempotency_keys() {
-    for (entries, has_keys) in [(45_000, false), (24_000, true)] {
+    for (entries, has_keys) in [(45_000, false), (30_000, true)] {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path());
-        let delete = |at| write(at, has_keys.then(|| format!("{at:032}")), Op::Delete { key: "missing".into() });
+        // Keys with a common prefix would take less space than those of real clients.
+        let key = |at: u64| format!("{:032x}", xxhash_rust::xxh3::xxh3_128(&at.to_be_bytes()));
+        let delete = |at| write(at, has_keys.then(|| key(at)), Op::Delete { key: "missing".into() });
         apply(&store, PARENT, 0, [Command::Raise { level: LEVEL }, OPEN].into_iter().chain((1..entries).map(delete)));
         store.flush(PARENT).unwrap();
         drop(store);

@@ -75,7 +75,7 @@ mod tests {
             ];
             let visible = changes.iter().filter(|it| it.revision <= 2);
             let contents = visible.map(|it| (it.key.clone(), (it.revision, it.value.clone().unwrap()))).collect();
-            assert_eq!(check_backup(&Backup { revision: 2, contents }).is_ok(), is_atomic);
+            assert_eq!(check_backup(&Backup { revision: 2, contents, ..Backup::default() }).is_ok(), is_atomic);
             let watch = Watch { messages: vec![(3, changes)], ..Watch::default() };
             assert_eq!(check_watch(&watch).ok(), is_atomic.then_some(1));
         }

@@ -186,7 +186,12 @@ pub(super) fn start(shared: &Shared) -> io::Result<Threads> {
         let audit = with_queue("audit", shared, integrity_checks::run)?;
         // The store must not keep the thread running.
         let wake = audit.downgrade();
-        shared.store.set_seal_listener(Arc::new(move || drop(wake.upgrade().map(|audit| audit.send(Wake)))));
+        shared.store.set_seal_listener(Arc::new(move || {
+            if let Some(audit) = wake.upgrade() {
+                // The thread has exited if storaged is failing.
+                let _ = audit.send(Wake);
+            }
+        }));
         periodic.push(audit);
     }
     Ok(Threads {

@@ -65,6 +65,13 @@ async fn change(
     Err(Finding::new("LIVE-4", reason))
 }
 
+/// Writes the members' addresses, and that of `moved`, to each member's configuration file.
+fn set_peers(cluster: &TestCluster, moved: Option<&Node>) -> Result<(), Finding> {
+    let members = (0..cluster.count()).map(|at| cluster.node(at).advertised);
+    let peers: Vec<_> = members.chain(moved.map(|node| node.advertised)).collect();
+    (0..cluster.count()).try_for_each(|at| cluster.node(at).set_peers(&peers).map_err(Finding::runner))
+}
+
 impl ActiveFault<'_> {
     /// Adds the spare node and removes it again. If `moves` is set, the node changes its address in between.
     pub(super) async fn join_and_leave(&mut self, moves: bool) -> Option<u64> {
@@ -77,6 +84,11 @@ impl ActiveFault<'_> {
         }
         if result.is_ok() {
             result = leave(cluster, &spare.node).await;
+        }
+        // A member shows the new address before the leader has recorded it. Until the node has left, a member that
+        // restarts may therefore still need that address in its list.
+        if moves {
+            result = result.and(set_peers(cluster, None));
         }
         if let Err(Finding { invariant, evidence }) = result {
             let evidence = format!("{evidence}\n{}", spare.node.log_tail());
@@ -116,14 +128,8 @@ impl ActiveFault<'_> {
         node.signal(Signal::SIGTERM);
         block_in_place(|| node.await_exit(STOP_TIMEOUT)).map_err(Finding::runner)?;
         node.move_to(&spare.placements[1]).map_err(Finding::runner)?;
-        let members: Vec<_> = (0..cluster.count()).map(|at| cluster.node(at).advertised).collect();
-        let known = [&members[..], &[node.advertised]].concat();
-        let set_peers = |at: usize, peers: &[_]| {
-            let node = cluster.node(at);
-            node.set_peers(peers).map_err(Finding::runner)
-        };
+        set_peers(cluster, Some(node))?;
         for at in 0..cluster.count() {
-            set_peers(at, &known)?;
             let restart = ActiveFault {
                 cluster,
                 node: at,
@@ -134,9 +140,7 @@ impl ActiveFault<'_> {
             restart.restart().await;
         }
         node.start().map_err(Finding::runner)?;
-        change(cluster, Method::GET, "/v1/cluster/jobs", |_, status| has_joined(status, node)).await?;
-        // Restore the peer lists, because the node is about to leave.
-        (0..cluster.count()).try_for_each(|at| set_peers(at, &members))
+        change(cluster, Method::GET, "/v1/cluster/jobs", |_, status| has_joined(status, node)).await
     }
 
     /// Erases a member's disk and replaces the member with an empty node.

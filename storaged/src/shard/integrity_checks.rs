@@ -22,7 +22,7 @@ pub(super) fn run(shared: &Shared, jobs: &Receiver<Wake>) -> Result<(), ExitReas
             return Ok(());
         }
         let has_more = integrity_checker.turn(&shared.store)?;
-        pause = if has_more { Duration::ZERO } else { INTERVAL };
+        pause = if has_more { Duration::ZERO } else { integrity_checker.until_scrub() };
     }
 }
 
@@ -36,10 +36,15 @@ impl IntegrityChecker {
         IntegrityChecker { last_scrub: now(), full: FullDisk::default() }
     }
 
+    /// Returns the time until the next scrub is due. A seal that wakes the thread earlier does not postpone it.
+    fn until_scrub(&self) -> Duration {
+        (self.last_scrub + INTERVAL).saturating_duration_since(now())
+    }
+
     /// Runs the scrub and seal steps that are due. Returns whether a seal has more steps.
     pub(super) fn turn(&mut self, store: &Store) -> Result<bool, ExitReason> {
         let mut scrubbed = Ok(());
-        if now().saturating_duration_since(self.last_scrub) >= INTERVAL {
+        if self.until_scrub().is_zero() {
             scrubbed = store.scrub();
             // The interval starts now, or a slow scrub would run again after each step of the seals.
             self.last_scrub = now();

@@ -1,6 +1,6 @@
 //! Human-readable output of the `auth`, `user` and `role` commands.
 
-use crate::output::readable;
+use crate::output::{counted, readable};
 use crate::table::{ago, aligned, thousands};
 use mareedb_api::values::AuthMode;
 use mareedb_api::{time, v1};
@@ -50,6 +50,14 @@ pub(super) fn users(users: &[v1::User]) -> String {
         [user.name.clone(), password.into(), or_dash(&tokens.join(", ")), permissions(user.rights.as_ref())]
     };
     table(["USER", "PASSWORD", "TOKENS", "PERMISSIONS"], users.iter().map(row))
+}
+
+/// Returns a line about the etcd accounts, which are separate from the cluster's users, or nothing if there are none.
+pub(super) fn etcd_accounts(policy: &v1::Policy) -> String {
+    policy.etcd.as_ref().filter(|accounts| !accounts.users.is_empty()).map_or_default(|accounts| {
+        let count = counted(accounts.users.len() as u64, "etcd account");
+        format!("The etcd port also has {count}. To list them: etcdctl user list\n")
+    })
 }
 
 pub(super) fn roles(policy: &v1::Policy) -> String {

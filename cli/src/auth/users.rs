@@ -125,7 +125,8 @@ impl UserCommand {
         let message;
         match self {
             UserCommand::List => {
-                return show(&policy(connection, false).await?.users, |users| render::users(users), format);
+                let policy = policy(connection, false).await?;
+                return show(&policy.users, |users| render::users(users) + &render::etcd_accounts(&policy), format);
             }
             UserCommand::Add { user, no_password } => {
                 let password = (!no_password).then(|| password::new(&user.name)).transpose()?;

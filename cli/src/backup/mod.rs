@@ -139,14 +139,27 @@ fn missing(moment: &v1::BackupMoment) -> Vec<String> {
     keys.chain(moment.etcd_missing.then(|| "the etcd key space".into())).collect()
 }
 
-/// Returns the number of partitions that a restore creates, and the number of users in a backup.
-fn partitions_and_users(moment: &v1::BackupMoment) -> (u64, u64) {
-    let policy = <v1::Policy as prost::Message>::decode(moment.policy.clone()).unwrap_or_default();
-    (moment.partitions.len().max(1) as u64, policy.users.len() as u64)
+/// What a backup holds besides keys and leases.
+struct Extras {
+    /// The number of partitions that a restore creates.
+    partitions: u64,
+    users: u64,
+    etcd_accounts: u64,
+}
+
+impl Extras {
+    fn of(moment: &v1::BackupMoment) -> Extras {
+        let policy = <v1::Policy as prost::Message>::decode(moment.policy.clone()).unwrap_or_default();
+        Extras {
+            partitions: moment.partitions.len().max(1) as u64,
+            users: policy.users.len() as u64,
+            etcd_accounts: policy.etcd.map_or(0, |accounts| accounts.users.len() as u64),
+        }
+    }
 }
 
 fn summary_json(path: &Path, Summary { moment, counts, resumed_at }: &Summary) -> serde_json::Value {
-    let (partitions, users) = partitions_and_users(moment);
+    let Extras { partitions, users, etcd_accounts } = Extras::of(moment);
     serde_json::json!({
         "file": path.to_string_lossy(),
         "cluster_id": moment.cluster_id,
@@ -157,6 +170,7 @@ fn summary_json(path: &Path, Summary { moment, counts, resumed_at }: &Summary) -
         "leases": counts.leases,
         "partitions": partitions,
         "users": users,
+        "etcd_accounts": etcd_accounts,
         "data_bytes": counts.data_bytes,
         "file_bytes": counts.file_bytes,
         "resumed_at_record": resumed_at,
@@ -180,7 +194,8 @@ fn summary_text(label: &str, path: &Path, Summary { moment, counts, resumed_at }
         let (keys, leases) = (counted(counts.etcd_keys, "key"), counted(counts.etcd_leases, "lease"));
         format!("\netcd key space: {keys}, {leases}, as of revision {revision}")
     });
-    let contents = match partitions_and_users(moment) {
+    let Extras { partitions, users, etcd_accounts } = Extras::of(moment);
+    let mut contents = match (partitions, users) {
         (1, 0) => String::new(),
         // Backups of 0.3.0 do not record partitions, so their source may have had several.
         (1, users) => format!("\nthe backup has {}", counted(users, "user")),
@@ -188,6 +203,9 @@ fn summary_text(label: &str, path: &Path, Summary { moment, counts, resumed_at }
             format!("\nthe backup has {} and {}", counted(partitions, "partition"), counted(users, "user"))
         }
     };
+    if etcd_accounts > 0 {
+        contents += &format!("\nthe backup has {}", counted(etcd_accounts, "etcd account"));
+    }
     let lacks = missing(moment).iter().map(|keys| format!("\nPARTIAL: it lacks {keys}")).collect::<Vec<_>>().concat();
     format!(
         "{label}: {}, {}, {}, {}\nas of {}, revision {}, taken from {} in cluster {}{contents}{etcd}{resumed}{lacks}",

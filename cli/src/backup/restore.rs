@@ -1,6 +1,6 @@
 //! The `restore` command.
 
-use super::{KeyOption, file_failure, progress, summary_json, summary_text};
+use super::{Extras, KeyOption, file_failure, progress, summary_json, summary_text};
 use crate::connect::with_members;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
@@ -136,8 +136,8 @@ impl Restore {
         if has_etcd {
             crate::transfer::warn_if_disabled(client.connection()).await;
         }
-        let policy = <v1::Policy as prost::Message>::decode(summary.moment.policy.clone()).unwrap_or_default();
-        let users_skipped = keeps_own_users || (self.without_users && !policy.users.is_empty());
+        let extras = Extras::of(&summary.moment);
+        let users_skipped = keeps_own_users || (self.without_users && extras.users + extras.etcd_accounts > 0);
         if users_skipped {
             let reason =
                 if keeps_own_users { "this cluster has users of its own" } else { "--without-users was specified" };

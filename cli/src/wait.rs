@@ -68,7 +68,8 @@ impl Condition {
                 // A node that has just started usually finds its peers quickly, so show the remedy only if the wait
                 // times out.
                 let message = reason.split_once(": start the others").map_or(&*reason, |(message, _)| message);
-                output::to_stderr(&format!("waiting: {message}\n"));
+                let prefix = if message.starts_with("waiting ") { "" } else { "waiting: " };
+                output::to_stderr(&format!("{prefix}{message}\n"));
                 last_reason = reason;
             }
             tokio::time::sleep(POLL_INTERVAL).await;

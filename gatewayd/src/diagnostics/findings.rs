@@ -545,8 +545,11 @@ pub(crate) fn notices(view: &ClusterView, has_quorum: bool) -> Vec<v1::Reason> {
     let finalize = (view.can_finalize && has_quorum).then(|| {
         let command = "maree-db-cli cluster finalize";
         let nodes = if view.bft.is_some() { " on a quorum of them" } else { "" };
+        let is_any_down = view.bft.is_none() && view.members.iter().any(|member| !member.online);
+        let online = if is_any_down { "all are online and " } else { "" };
         let text = format!(
-            "all members support a newer storage format. Once you no longer need to downgrade, run{nodes}: {command}"
+            "all members support a newer storage format. Once {online}you no longer need to downgrade, run{nodes}: \
+             {command}"
         );
         info("UPGRADE_CAN_BE_FINISHED", text)
             .with_summary(

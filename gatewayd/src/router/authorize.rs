@@ -429,7 +429,8 @@ impl Router {
             ))
             .with_remedy(
                 "Send an Authorization header, or run maree-db-cli with MAREEDB_TOKEN, --login or --cert. Admin \
-                 commands need none when run as root on a node's machine without --endpoint.",
+                 commands need none when run as root on a node's machine without --endpoint. Add --config if the \
+                 node does not use the default configuration file.",
             ),
             user => ApiError::new(ErrorCode::PermissionDenied, format!("{user} may not {action}")),
         };

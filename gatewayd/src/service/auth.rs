@@ -490,8 +490,9 @@ impl AuthService {
         allowed.map_err(|error| {
             ApiError::new(error.code, "the backup contains users, and restoring them requires the admin privilege")
                 .with_remedy(
-                    "Run the restore as root on a node's machine, without --endpoint. Alternatively, use \
-                     --without-users, which leaves the restored keys open to all clients.",
+                    "Run the restore as root on a node's machine, without --endpoint, and with --config if the node \
+                     does not use the default configuration file. Alternatively, use --without-users, which \
+                     leaves the restored keys open to all clients.",
                 )
         })?;
         let has_tls = if is_used(&backup_policy) { self.require_tls(deadline).await } else { Ok(()) };

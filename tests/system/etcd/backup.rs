@@ -106,7 +106,8 @@ async fn both_key_spaces_are_backed_up_and_restored_despite_interruptions() {
     assert_eq!(run_ok(old, &["backup", "cat", file, "--space", "etcd"]).lines().count(), 5);
     assert!(run_ok(old, &["export"]).contains("leaves out the etcd key space"));
 
-    assert!(run(old, &["restore", file], 1).contains("the etcd key space is not empty"));
+    let rejection = run(old, &["restore", file], 1);
+    assert!(rejection.contains("the etcd key space is not empty") && rejection.contains("native keys"), "{rejection}");
 
     let db = native_client(new);
     interrupt(async |progress| db.restore(&path, None, Users::Restore, progress).await).await;

@@ -162,6 +162,7 @@ fn every_finding_has_a_remedy_or_runbook() {
         assert!(!reason.steps.is_empty() || !reason.runbook.is_empty() || reason.means.contains("Set "), "{reason:?}");
     }
     assert_eq!(number, 7);
+    assert!(diagnosis.notices.iter().any(|notice| notice.message.contains("Once all are online and you")));
 }
 
 #[test]

@@ -219,7 +219,10 @@ fn etcd_step_error(error: ApiError) -> ApiError {
             error.code,
             "the etcd key space is not empty: it has or had keys, or has leases; nothing was changed",
         )
-        .with_remedy("Check the endpoint. To delete the etcd keys and leases of this cluster, add --replace."),
+        .with_remedy(
+            "Check the endpoint. To delete the etcd keys and leases of this cluster, add --replace. For the restore of \
+             a backup, that also deletes its native keys and leases.",
+        ),
         ErrorCode::QuotaExceeded if !is_low_disk(&error) => {
             error.with_remedy("Raise etcd.quota_bytes on all nodes, and restart them.")
         }

@@ -9,6 +9,7 @@ pub mod leader_hint;
 pub mod proposals;
 pub mod read_index;
 mod requests;
+mod rivals;
 mod rounds;
 pub mod start;
 pub mod tickets;
@@ -39,6 +40,7 @@ use mareedb_planted::planted;
 use parking_lot::Mutex;
 use proposals::{FirstEntry, Pacer, Proposals};
 use read_index::Reads;
+use rivals::Rivals;
 use start::Started;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -83,6 +85,7 @@ struct Shared {
     awaits_founder: AtomicBool,
     accept_policy: Mutex<AcceptPolicy>,
     leader_hint: Mutex<LeaderHint>,
+    rivals: Mutex<Rivals>,
     /// The last entry that storaged had applied when the replica started.
     recovered_applied: Option<LogPosition>,
 }
@@ -162,6 +165,7 @@ impl Replica {
             commits: Commits::default(),
             route: started.route,
             range: started.range,
+            rivals: Mutex::new(Rivals::new(started.raft.election_timeout().0)),
             raft: started.raft,
             log: started.log,
             catching_up: started.catching_up,

@@ -60,6 +60,9 @@ impl Replica {
         if self.is_disruptive_pre_vote(route.from, &request) {
             return self.respond(addr, route, call, Response::Rejected("the group has an active leader".into()));
         }
+        if self.precedes_rival(route.from, &request) {
+            return self.respond(addr, route, call, Response::Rejected("this replica is campaigning".into()));
+        }
         self.0.raft.wake();
         if let Some(reason) = self.policy_rejection(route.from, &request) {
             self.respond(addr, route, call, Response::Rejected(reason.into()));

@@ -292,6 +292,8 @@ faults! {
     LeaseKeysUnchecked,
     /// The leaves and idempotency keys in a replica's files are taken for dead data (LIVE-21).
     LeavesCountAsDead,
+    /// Replicas that campaign for a partition at the same time grant each other's pre-votes (LIVE-22).
+    RivalsIgnored,
     LostReplicaAnswered,
     /// A recovered meta group reuses the ids of the changes that it has lost (REC-7).
     DropAcknowledgedEarly,

@@ -93,6 +93,7 @@ impl Elections {
             }
             if now >= election.not_before
                 && replica.candidacy() == Candidacy::Yes
+                && !replica.yields_to_rival()
                 && let Some(rank) = voters_before(io, cluster, replica, now)
                 && silence >= wait + rank * timeout / 2
             {
@@ -108,7 +109,7 @@ impl Elections {
             election.campaigns += 1;
             election.started_at = Some(now);
             election.not_before = now + random_timeout_ms(io) * election.campaigns.min(BACKOFF_MAX);
-            replica.raft().campaign_with_pre_vote();
+            replica.campaign();
         }
         self.0 = elections;
     }

@@ -1,6 +1,6 @@
 use super::*;
 use http::Response;
-use http_body_util::{BodyExt, Empty, Full};
+use http_body_util::{BodyExt, Empty, Full, StreamBody};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -181,6 +181,15 @@ async fn body_1_a_truncated_http_2_upload_is_rejected() {
         let whole = received(&half_an_upload(length), ClientAction::Sends(rest)).await;
         assert_eq!(whole.unwrap(), "half whole");
     }
+}
+
+/// hyper reports each of the cases above as an error, so they do not reach this check.
+#[tokio::test]
+async fn body_1_an_http_2_body_that_ends_without_its_flag_is_rejected() {
+    let frames = futures::stream::iter([Ok::<_, Infallible>(Frame::data(Bytes::from("half")))]);
+    let request = Request::builder().version(Version::HTTP_2).body(StreamBody::new(frames)).unwrap();
+    let body = Metered::request(request, None, later()).into_body().collect().await;
+    assert_truncated("no END_STREAM", body.map(|body| body.to_bytes()));
 }
 
 #[tokio::test]

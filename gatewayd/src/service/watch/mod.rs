@@ -351,7 +351,11 @@ impl Watch {
     }
 
     fn message(&mut self, changes: Vec<Arc<SharedChange>>, cursor: &Position, is_stale: bool) -> Message {
-        planted!(WatchChangeDropped => let changes = changes.into_iter().take(1).collect());
+        planted!(WatchChangeDropped => let changes = {
+            // Later single changes are lost, and every transaction arrives in part.
+            let revisions = changes.chunk_by(|a, b| a.revision == b.revision).enumerate();
+            revisions.filter(|(index, it)| *index == 0 || it.len() > 1).map(|(_, it)| it[0].clone()).collect()
+        });
         self.was_stale = is_stale;
         Message {
             revision: cursor.last_complete_revision().0,

@@ -57,11 +57,12 @@ impl Replica {
         if let Request::Snapshot { .. } = &request {
             self.0.leader_hint.lock().chunk_received(route.from);
         }
-        if self.is_disruptive_pre_vote(route.from, &request) {
-            return self.respond(addr, route, call, Response::Rejected("the group has an active leader".into()));
-        }
+        // This comes first, because a rival whose pre-vote is rejected below would still reject this replica's.
         if self.precedes_rival(route.from, &request) {
             return self.respond(addr, route, call, Response::Rejected("this replica is campaigning".into()));
+        }
+        if self.is_disruptive_pre_vote(route.from, &request) {
+            return self.respond(addr, route, call, Response::Rejected("the group has an active leader".into()));
         }
         self.0.raft.wake();
         if let Some(reason) = self.policy_rejection(route.from, &request) {
@@ -409,6 +410,39 @@ mod tests {
             replica.on_request(&peer, "a", route, 1, Request::Vote(VoteRequest::campaign(term, from, None)));
             assert_eq!(WAITING_MAX - replica.0.request_permits.available_permits(), forwarded, "REC-6");
         }
+    }
+
+    /// Delivers a pre-vote from `node` with a log that is as long as the replica's, and returns whether Raft gets it.
+    fn forwards_pre_vote(replica: &Replica, node: u64, term: u64) -> bool {
+        let from = InitialCluster::replica(FIRST_DATA_GROUP, NodeId(node));
+        let (peer, route) = (testing::hello("10.0.0.1:7001", "0.4.0"), Route { from, ..replica.route() });
+        let permits = replica.0.request_permits.available_permits();
+        replica.on_request(&peer, "a", route, 1, Request::PreVote(VoteRequest::campaign(term, from, Some(END))));
+        replica.0.request_permits.available_permits() < permits
+    }
+
+    /// LIVE-22
+    #[tokio::test]
+    async fn a_campaigning_replica_rejects_only_the_rivals_that_it_can_beat() {
+        for (node, terms_ahead, goes_first) in [(3, 0, false), (3, 1, true), (1, 0, true)] {
+            let follower = Follower::start().await;
+            let replica = &follower.replica;
+            let term = replica.raft().leadership().term + 1 + terms_ahead;
+            replica.campaign();
+            assert_eq!(forwards_pre_vote(replica, node, term), goes_first, "node {node}, {terms_ahead} terms ahead");
+            assert_eq!(replica.yields_to_rival(), goes_first);
+        }
+    }
+
+    /// LIVE-22
+    #[tokio::test]
+    async fn a_replica_also_yields_to_a_campaign_that_it_rejects_for_an_active_leader() {
+        let follower = Follower::start().await;
+        let replica = &follower.replica;
+        replica.raft().stop_timers();
+        replica.0.leader_hint.lock().append_received(END.term, sender());
+        assert!(!forwards_pre_vote(replica, 3, END.term + 1));
+        assert!(replica.yields_to_rival());
     }
 
     #[tokio::test]

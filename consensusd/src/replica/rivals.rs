@@ -10,10 +10,11 @@ use mareedb_ipc::wire::{LogPosition, ReplicaId};
 use mareedb_planted::planted;
 use std::time::{Duration, Instant};
 
-/// A replica that asks for pre-votes, and the last entry of its log.
+/// A replica that asks for pre-votes, the term that it asks for, and the last entry of its log.
 #[derive(Clone, Copy)]
 struct Candidate {
     id: ReplicaId,
+    term: u64,
     last: Option<LogPosition>,
 }
 
@@ -23,12 +24,14 @@ pub(super) struct Rivals {
     /// two campaigns of one replica, so a replica that cannot win does not block the others.
     window: Duration,
     campaigned_at: Option<Instant>,
+    /// The term that the latest campaign asked for. A rejection may have raised the replica's term since.
+    campaign_term: u64,
     yielded_at: Option<Instant>,
 }
 
 impl Rivals {
     pub fn new(election_timeout: Duration) -> Rivals {
-        Rivals { window: election_timeout / 2, campaigned_at: None, yielded_at: None }
+        Rivals { window: election_timeout / 2, campaigned_at: None, campaign_term: 0, yielded_at: None }
     }
 
     fn is_recent(&self, at: Option<Instant>, now: Instant) -> bool {
@@ -36,8 +39,9 @@ impl Rivals {
         at.is_some_and(|at| now.saturating_duration_since(at) < self.window)
     }
 
-    fn record_campaign(&mut self, now: Instant) {
+    fn record_campaign(&mut self, term: u64, now: Instant) {
         self.campaigned_at = Some(now);
+        self.campaign_term = term;
     }
 
     /// Returns whether this replica should postpone its campaign in favour of another one.
@@ -47,7 +51,9 @@ impl Rivals {
 
     /// Records a pre-vote, and returns whether Raft may respond to it. Between equal logs, the lower id goes first.
     fn admit(&mut self, own: Candidate, other: Candidate, now: Instant) -> bool {
-        if other.last == own.last && own.id < other.id && self.is_recent(self.campaigned_at, now) {
+        // A rival in a later term rejects this replica's pre-vote, so that rival is the only one that can win.
+        let is_first = other.last == own.last && own.id < other.id && other.term <= own.term;
+        if is_first && self.is_recent(self.campaigned_at, now) {
             return false;
         }
         // Raft rejects a candidate with an older log.
@@ -61,11 +67,12 @@ impl Rivals {
 impl Replica {
     /// Starts a campaign of a replica without timers.
     pub fn campaign(&self) {
-        self.0.rivals.lock().record_campaign(rt::now());
+        let term = self.0.raft.leadership().term + 1;
+        self.0.rivals.lock().record_campaign(term, rt::now());
         self.0.raft.campaign_with_pre_vote();
     }
 
-    /// Returns whether this replica has just granted a pre-vote, and should let that campaign finish.
+    /// Returns whether this replica has just received a pre-vote, and should let that campaign finish.
     pub fn yields_to_rival(&self) -> bool {
         self.0.rivals.lock().is_yielding(rt::now())
     }
@@ -73,9 +80,12 @@ impl Replica {
     /// Records a request if it is another replica's campaign, and returns whether this replica's own one goes first.
     pub(super) fn precedes_rival(&self, from: ReplicaId, request: &Request) -> bool {
         let Request::PreVote(vote) = request else { return false };
-        let own = Candidate { id: self.id(), last: self.log().last() };
+        let other = Candidate { id: from, term: vote.vote.term, last: vote.last };
+        let last = self.log().last();
+        let mut rivals = self.0.rivals.lock();
+        let own = Candidate { id: self.id(), term: rivals.campaign_term, last };
         // A pre-vote without a last log position is a leader querying the term.
-        vote.last.is_some() && !self.0.rivals.lock().admit(own, Candidate { id: from, last: vote.last }, rt::now())
+        vote.last.is_some() && !rivals.admit(own, other, rt::now())
     }
 }
 
@@ -86,13 +96,13 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_millis(500);
 
     fn candidate(id: u64, index: u64) -> Candidate {
-        Candidate { id: ReplicaId(id), last: Some(LogPosition { term: 1, index }) }
+        Candidate { id: ReplicaId(id), term: 2, last: Some(LogPosition { term: 1, index }) }
     }
 
     /// Returns whether `own`, which has campaigned, would grant a pre-vote of `other` that arrives after `delay`.
     fn grants(own: Candidate, other: Candidate, delay: Duration) -> bool {
         let (mut rivals, start) = (Rivals::new(TIMEOUT), rt::now());
-        rivals.record_campaign(start);
+        rivals.record_campaign(own.term, start);
         rivals.admit(own, other, start + delay) && other.last >= own.last
     }
 

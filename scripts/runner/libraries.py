@@ -60,6 +60,8 @@ def describe_release(version: str, commit: str) -> Path:
         source = WORK / f"{commit}-source"
         source.mkdir(parents=True, exist_ok=True)
         subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
+        # Descriptions are comparable only if one compiler made them. Without this file, rustup uses the repository's.
+        (source / "rust-toolchain.toml").unlink(missing_ok=True)
         describe(source, output)
         shutil.rmtree(source)
     return output

@@ -30,7 +30,7 @@ ADDITIONS = {
     "trait_method_added",
 }
 # These types mirror the API and grow with it (docs/clients.md): the code generated from protobuf files, and ErrorCode.
-GROWING = re.compile(r"/build/mareedb-api-\w+/out/|\bErrorCode\b")
+GROWING = re.compile(r"/build/mareedb-api/\w+/out/|\bErrorCode\b")
 
 
 def describe(source: Path, output: Path) -> None:

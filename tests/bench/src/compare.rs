@@ -5,10 +5,11 @@
 //! load at the same time. This halves their throughput, but reveals CPU time differences of 1 %.
 
 use crate::system::{
-    Api, GrpcClient, Operation, Plan, Servers, Stats, Workload, check_value_bytes, connect, fill, key, measure_with,
-    median,
+    Api, GrpcClient, Operation, Plan, Servers, Stats, Workload, check_value_bytes, connect, cores, fill, key,
+    measure_with, median,
 };
 use clap::builder::RangedU64ValueParser;
+use mareedb_testbed::control_group::Limits;
 use mareedb_testbed::directory::{self, RunDirectory};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -54,6 +55,12 @@ pub struct Args {
     /// Number of partitions into which the keys are split, with their leaders spread over the nodes.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1024))]
     pub partitions: u64,
+    /// Number of nodes in each cluster. Each partition has three replicas, which are spread over them.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=16))]
+    pub nodes: u8,
+    /// CPU quota per node in cores, for example 0.2. Requires root and cgroups.
+    #[arg(long, value_parser = cores)]
+    pub cores_per_node: Option<f64>,
     /// Extra configuration lines for each node. The default disables rejections based on queueing delay, because two
     /// clusters share the machine.
     #[arg(long, default_value = CONFIG)]
@@ -141,9 +148,15 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let run_dir = directory::lock_and_empty(&args.dir)?;
     let plan = Plan {
         rtt: Duration::try_from_secs_f64(args.rtt_ms / 1000.0).map_err(|error| format!("--rtt-ms: {error}"))?,
+        nodes: args.nodes,
+        limits: Limits { cores: args.cores_per_node, memory_bytes: None },
         ..Plan::new(args.api, &args.config)
     };
-    let builds = Builds::start(plan, &args.other, &run_dir, args.keys, args.value_bytes).await?;
+    let mut builds = Builds::start(plan, &args.other, &run_dir, args.keys, args.value_bytes).await?;
+    if args.nodes > 3 {
+        crate::partitions::spread(&mut builds.this).await?;
+        crate::partitions::spread(&mut builds.other).await?;
+    }
     for cluster in [&builds.this, &builds.other].into_iter().filter_map(Servers::cluster) {
         let boundaries = (1..args.partitions).map(|number| key(number * args.keys / args.partitions));
         crate::partitions::split_and_balance(&cluster.nodes, boundaries).await?;

@@ -39,7 +39,7 @@ async fn await_spread(nodes: &[&Node]) -> Result<(), String> {
     let share = 3 * PARTITIONS / nodes.len();
     let is_spread = |all: &[PartitionStatus]| {
         let held = || nodes.iter().map(|node| replicas_on(all, node));
-        all.iter().all(|it| is_settled(it) && it.voters.len() == 3 && it.learners.is_empty())
+        all.iter().all(|it| is_settled(it) && it.voters.len() == 3)
             && held().sum::<usize>() == 3 * PARTITIONS
             && held().all(|count| count.abs_diff(share) <= 1)
     };

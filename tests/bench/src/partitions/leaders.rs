@@ -1,8 +1,7 @@
 //! Compares the write throughput of three nodes with that of more nodes, with one partition and with several. Each node
 //! gets a fixed CPU quota, to simulate separate machines.
 
-use super::{await_partitions, is_settled, split};
-use crate::output::to_text;
+use super::{split_and_balance, spread};
 use crate::system::{Api, Operation, Plan, Servers, Workload, connect, key, measure_with};
 use mareedb_testbed::control_group::Limits;
 use mareedb_testbed::directory::RunDirectory;
@@ -61,22 +60,11 @@ pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
     print_writes(&three, args, "3 nodes, 1 partition").await?;
     three.stop().await?;
     let mut servers = Servers::start(&plan, dir).await?;
-    for node in &servers.cluster().expect("the cluster runs Maree-DB").nodes {
-        node.add_setting("cluster", "placement = \"spread\"").map_err(to_text)?;
-    }
-    servers.restart().await?;
-    let first = &servers.cluster().expect("the cluster runs Maree-DB").nodes[0];
-    let has_three =
-        |it: &mareedb_api::v1::PartitionStatus| is_settled(it) && it.voters.len() == 3 && it.learners.is_empty();
-    await_partitions(first, "three replicas", |all| all.iter().all(has_three)).await?;
+    spread(&mut servers).await?;
     print_writes(&servers, args, &format!("{} nodes, 1 partition", args.nodes)).await?;
     let count = u64::from(args.nodes);
-    split(first, (1..count).map(|number| key(number * KEYS / count)))?;
-    await_partitions(first, "a leader on each node", |all| {
-        let leaders: std::collections::BTreeSet<_> = all.iter().map(|it| &it.leader).collect();
-        all.iter().all(has_three) && leaders.len() == all.len()
-    })
-    .await?;
+    let nodes = &servers.cluster().expect("the cluster runs Maree-DB").nodes;
+    split_and_balance(nodes, (1..count).map(|number| key(number * KEYS / count))).await?;
     print_writes(&servers, args, &format!("{count} nodes, {count} partitions")).await?;
     servers.stop().await
 }

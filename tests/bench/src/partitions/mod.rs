@@ -8,6 +8,7 @@ mod leaders;
 mod transfers;
 
 use crate::output::to_text;
+use crate::system::Servers;
 use mareedb_api::v1::PartitionStatus;
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::directory::lock_and_empty;
@@ -73,6 +74,17 @@ pub(crate) fn split(node: &Node, boundaries: impl Iterator<Item = String>) -> Re
     cli(node, &arguments.collect::<Vec<_>>())
 }
 
+/// Restarts a cluster with `placement = "spread"`, and waits until each partition has three replicas.
+pub(crate) async fn spread(servers: &mut Servers) -> Result<(), String> {
+    for node in &servers.cluster().expect("the cluster runs Maree-DB").nodes {
+        node.add_setting("cluster", "placement = \"spread\"").map_err(to_text)?;
+    }
+    servers.restart().await?;
+    let first = &servers.cluster().expect("the cluster runs Maree-DB").nodes[0];
+    let has_three = |it: &PartitionStatus| is_settled(it) && it.voters.len() == 3;
+    await_partitions(first, "three replicas", |all| all.iter().all(has_three)).await.map(drop)
+}
+
 /// Splits a cluster's keys at the given boundaries, if there are any, and waits until the leaders are balanced.
 pub(crate) async fn split_and_balance(nodes: &[Node], boundaries: impl Iterator<Item = String>) -> Result<(), String> {
     let mut boundaries = boundaries.peekable();
@@ -89,7 +101,9 @@ pub(crate) async fn split_and_balance(nodes: &[Node], boundaries: impl Iterator<
 
 /// Returns whether a partition has no change in progress and is led by its preferred leader.
 fn is_settled(partition: &PartitionStatus) -> bool {
-    ["serving", "asleep"].contains(&&*partition.state) && partition.leader == partition.preferred_leader
+    ["serving", "asleep"].contains(&&*partition.state)
+        && partition.learners.is_empty()
+        && partition.leader == partition.preferred_leader
 }
 
 /// Waits until the partition list on `node` satisfies `accept`. Polls as an operator would, because nodes send no

@@ -113,7 +113,7 @@ pub enum Target {
 }
 
 /// Parses a CPU quota in cores. The kernel does not allow a cgroup less than a tenth of a core at the period in use.
-fn cores(text: &str) -> Result<f64, String> {
+pub(crate) fn cores(text: &str) -> Result<f64, String> {
     let cores = text.parse().ok();
     let cores = cores.filter(|cores| (0.1..=1024.0).contains(cores));
     cores.ok_or_else(|| "expected a number from 0.1 to 1024".into())

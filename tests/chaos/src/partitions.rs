@@ -3,7 +3,7 @@
 use crate::checks::{Finding, HEAL_TIMEOUT};
 use crate::cluster::TestCluster;
 use mareedb_api::v1::PartitionStatus;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Number of replicas per partition.
 pub(crate) const REPLICAS: usize = 3;
@@ -44,6 +44,9 @@ impl TestCluster {
             let busy = all.as_ref().map(|all| all.iter().find(|it| !is_placed(it)));
             if busy == Some(None) {
                 return Ok(());
+            }
+            if let Some(all) = all.as_ref().filter(|_| self.is_filled()) {
+                deadline.observe_unsettled(all.iter().filter(|it| !is_placed(it)).count(), Instant::now());
             }
             if deadline.has_passed(self) {
                 let last = busy.map_or_else(|| self.last_response(0), |busy| format!("{busy:?}"));

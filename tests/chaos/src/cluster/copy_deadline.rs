@@ -25,9 +25,16 @@ pub(crate) struct CopyDeadline {
     /// again misses the deadline.
     marks: Vec<u64>,
     measure_at: Instant,
+    /// The lowest number of unsettled partitions so far.
+    fewest_unsettled: usize,
 }
 
 impl CopyDeadline {
+    fn new(at: Instant, extension: Duration, faults_end_at: Instant) -> CopyDeadline {
+        let measure_at = Instant::now();
+        CopyDeadline { at, extension, faults_end_at, marks: Vec::new(), measure_at, fewest_unsettled: usize::MAX }
+    }
+
     fn observe(&mut self, sizes: &[u64], now: Instant) {
         if self.marks.is_empty() {
             self.marks = sizes.to_vec();
@@ -38,6 +45,14 @@ impl CopyDeadline {
             } else if now < self.faults_end_at {
                 *mark = size.min(*mark);
             }
+        }
+    }
+
+    /// Counts a new low in the number of unsettled partitions as a step. A sweep or the move of a small partition may
+    /// have to read all of the data that the partition has inherited, without making any state grow.
+    pub(crate) fn observe_unsettled(&mut self, count: usize, now: Instant) {
+        if count < self.fewest_unsettled {
+            (self.fewest_unsettled, self.at) = (count, self.at.max(now + self.extension));
         }
     }
 
@@ -72,8 +87,7 @@ impl TestCluster {
 
     /// Returns a deadline that passes no earlier than `at`.
     pub(crate) fn copy_deadline(&self, at: Instant) -> CopyDeadline {
-        let (extension, faults_end_at) = (STEP_TIMEOUT + self.seal_time(), *self.load_ends_at.lock() + LAST_FAULT);
-        CopyDeadline { at, extension, faults_end_at, marks: Vec::new(), measure_at: Instant::now() }
+        CopyDeadline::new(at, STEP_TIMEOUT + self.seal_time(), *self.load_ends_at.lock() + LAST_FAULT)
     }
 }
 
@@ -86,9 +100,7 @@ mod tests {
     fn passes_at(steps: impl Fn(u64) -> u64) -> Option<u64> {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
-        let (at, faults_end_at) = (after(100), after(50));
-        let mut deadline =
-            CopyDeadline { at, extension: STEP_TIMEOUT, faults_end_at, marks: Vec::new(), measure_at: start };
+        let mut deadline = CopyDeadline::new(after(100), STEP_TIMEOUT, after(50));
         (0..1000).find(|&second| {
             deadline.observe(&[1 << 30, steps(second) * STEP_BYTES], after(second));
             after(second) > deadline.at
@@ -99,6 +111,21 @@ mod tests {
     fn a_slow_copy_continues_until_it_stalls() {
         assert_eq!(passes_at(|_| 7), Some(101));
         assert_eq!(passes_at(|second| second.min(300) / 10), Some(331));
+    }
+
+    #[test]
+    fn partitions_may_settle_slowly_but_not_in_circles() {
+        let passes_at = |unsettled: fn(usize) -> usize| {
+            let start = Instant::now();
+            let mut deadline = CopyDeadline::new(start + Duration::from_secs(100), STEP_TIMEOUT, start);
+            (0..1000).find(|&second| {
+                let now = start + Duration::from_secs(second as u64);
+                deadline.observe_unsettled(unsettled(second), now);
+                now > deadline.at
+            })
+        };
+        assert_eq!(passes_at(|second| 21 - second.min(400) / 20), Some(431));
+        assert_eq!(passes_at(|second| 2 - second / 20 % 2), Some(101));
     }
 
     #[test]

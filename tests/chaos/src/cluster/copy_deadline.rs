@@ -26,13 +26,13 @@ pub(crate) struct CopyDeadline {
     marks: Vec<u64>,
     measure_at: Instant,
     /// The lowest number of unsettled partitions so far.
-    fewest_unsettled: usize,
+    fewest_unsettled: Option<usize>,
 }
 
 impl CopyDeadline {
     fn new(at: Instant, extension: Duration, faults_end_at: Instant) -> CopyDeadline {
         let measure_at = Instant::now();
-        CopyDeadline { at, extension, faults_end_at, marks: Vec::new(), measure_at, fewest_unsettled: usize::MAX }
+        CopyDeadline { at, extension, faults_end_at, marks: Vec::new(), measure_at, fewest_unsettled: None }
     }
 
     fn observe(&mut self, sizes: &[u64], now: Instant) {
@@ -51,8 +51,9 @@ impl CopyDeadline {
     /// Counts a new low in the number of unsettled partitions as a step. A sweep or the move of a small partition may
     /// have to read all of the data that the partition has inherited, without making any state grow.
     pub(crate) fn observe_unsettled(&mut self, count: usize, now: Instant) {
-        if count < self.fewest_unsettled {
-            (self.fewest_unsettled, self.at) = (count, self.at.max(now + self.extension));
+        let fewest = self.fewest_unsettled.get_or_insert(count);
+        if count < *fewest {
+            (*fewest, self.at) = (count, self.at.max(now + self.extension));
         }
     }
 
@@ -117,7 +118,7 @@ mod tests {
     fn partitions_may_settle_slowly_but_not_in_circles() {
         let passes_at = |unsettled: fn(usize) -> usize| {
             let start = Instant::now();
-            let mut deadline = CopyDeadline::new(start + Duration::from_secs(100), STEP_TIMEOUT, start);
+            let mut deadline = CopyDeadline::new(start + Duration::from_secs(25), STEP_TIMEOUT, start);
             (0..1000).find(|&second| {
                 let now = start + Duration::from_secs(second as u64);
                 deadline.observe_unsettled(unsettled(second), now);
@@ -125,7 +126,8 @@ mod tests {
             })
         };
         assert_eq!(passes_at(|second| 21 - second.min(400) / 20), Some(431));
-        assert_eq!(passes_at(|second| 2 - second / 20 % 2), Some(101));
+        assert_eq!(passes_at(|second| 2 - second / 20 % 2), Some(51));
+        assert_eq!(passes_at(|_| 5), Some(26));
     }
 
     #[test]

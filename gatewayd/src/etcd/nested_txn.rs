@@ -66,7 +66,7 @@ pub(super) fn is_wide(txn: &[u8]) -> bool {
     txn.len() / 2 > INLINE_ELEMENTS_MAX && Size::default().add_txn(txn, INLINE_ELEMENTS_MAX, DEPTH_MAX).is_none()
 }
 
-/// Decodes a transaction as prost does, but with [`DEPTH_MAX`] in place of its recursion limit.
+/// Decodes a transaction as prost does, but with `DEPTH_MAX` in place of its recursion limit.
 ///
 /// # Errors
 /// Returns the reason why the message is invalid.

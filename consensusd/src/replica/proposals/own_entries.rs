@@ -181,7 +181,7 @@ impl Proposals {
     }
 
     /// Proposes an entry that only advances the clock, without waiting for it to be applied (see
-    /// [`Raft::transfer_to`]). The entry also records the time since the previous entry, which a leader change would
+    /// `Raft::transfer_to`). The entry also records the time since the previous entry, which a leader change would
     /// otherwise lose (LEASE-2).
     pub async fn write_tick(&self) {
         // Read the time before checking leadership, so that this node is known to have been the leader until then.

@@ -25,7 +25,7 @@ pub enum ResponseKind {
     Status,
     /// The messages of a watch, which have [a budget of their own](super::WatchBudget).
     Watch,
-    /// A response whose frames already hold [memory of their own](super::StreamBudget).
+    /// A response whose frames already hold memory of their own, from a `StreamBudget`.
     Streamed,
 }
 

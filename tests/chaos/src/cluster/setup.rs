@@ -27,7 +27,7 @@ pub struct Setup {
     pub network: bool,
     /// Whether each node has its own file system, which disk faults need.
     pub disks: bool,
-    /// Whether the cluster runs in BFT mode, with [`byzantine`] nodes.
+    /// Whether the cluster runs in BFT mode, with Byzantine nodes.
     pub is_bft: bool,
     /// Whether partitions are spread over the nodes, split and moved.
     pub has_partitions: bool,

@@ -70,7 +70,7 @@ def crash(_: int) -> list[Step]:
     """Runs the crash suite of storaged with increasing numbers of seeds."""
     tests = "binary(crash) | test(crash) | test(corruption_of_acknowledged)"
     suite = f"./test --profile long -E 'package(mareedb-storaged) & ({tests})'"
-    return [fixed(f"{count} seeds", f"env CRASH_SEEDS={count} {suite}") for count in (100, 1000, 5000)]
+    return [fixed(f"{count} seeds", f"env CRASH_SEEDS={count} {suite}") for count in (200, 1000, 5000)]
 
 
 def etcd(first: int) -> list[Step]:

@@ -25,6 +25,8 @@ use std::sync::Arc;
 
 /// The field number of `RangeStreamResponse.range_response`.
 const RANGE_RESPONSE_FIELD: u32 = 1;
+/// The type of that field.
+const RANGE_RESPONSE: &str = ".etcdserverpb.RangeResponse";
 /// Space for the headers of a `RangeStreamResponse`.
 const HEADER_BYTES: usize = 16;
 
@@ -91,7 +93,8 @@ enum Framing {
     Message,
     /// Within one JSON document.
     Json,
-    /// Each as a `RangeStreamResponse`, followed by one with the other fields.
+    /// Each as a `RangeStreamResponse`. The other fields are sent with the last part, because kube-apiserver
+    /// stops reading when it has the last key of its page.
     RangeStream,
 }
 
@@ -112,32 +115,49 @@ impl Framing {
             out.gaps = json::print_response(method, message, &mut out.bytes);
             return Ok(out);
         }
+        if self == Framing::RangeStream {
+            let Some((_, FieldValue::Delimited(range))) = fields(message).next() else {
+                unreachable!("a RangeStreamResponse has exactly one field");
+            };
+            return Ok(Template::of_protobuf(RANGE_RESPONSE, range, &mut sizes.into_iter()));
+        }
         let inner = Template::of_protobuf(json::response_type(method), message, &mut sizes.into_iter());
         if inner.len() > RESPONSE_BYTES_MAX {
             return Err(EtcdError::ResponseTooLarge);
         }
         start_message(inner.len(), &mut out.bytes);
         out.append(inner);
-        if self == Framing::RangeStream {
-            out.gaps.iter_mut().for_each(|(at, _)| *at = 0);
-        }
         Ok(out)
     }
 
-    /// Appends elements whose protobuf encoding has `bytes`.
-    fn encode(self, field: Field, elements: Elements, bytes: usize, out: &mut Vec<u8>) {
+    /// Returns the frame with a piece of the template, followed by elements whose protobuf encoding has `bytes`.
+    fn encode(self, mut piece: Vec<u8>, field: Field, elements: Elements, bytes: usize) -> Vec<u8> {
         let number = field.number().cast_unsigned();
-        if self == Framing::Json {
-            let mut encoded = Vec::with_capacity(bytes);
-            elements.encode(number, &mut encoded);
-            return json::print_elements(field, &encoded, out);
+        match self {
+            Framing::Json => {
+                if piece.is_empty() {
+                    piece.push(b',');
+                }
+                let mut encoded = Vec::with_capacity(bytes);
+                elements.encode(number, &mut encoded);
+                json::print_elements(field, &encoded, &mut piece);
+                piece
+            }
+            Framing::Message => {
+                piece.reserve_exact(bytes);
+                elements.encode(number, &mut piece);
+                piece
+            }
+            Framing::RangeStream => {
+                let length = piece.len() + bytes;
+                let mut out = Vec::with_capacity(HEADER_BYTES + length);
+                start_message((1 + encoded_len_varint(length as u64) + length) as u64, &mut out);
+                start_field(RANGE_RESPONSE_FIELD, length as u64, &mut out);
+                out.extend(piece);
+                elements.encode(number, &mut out);
+                out
+            }
         }
-        out.reserve_exact(HEADER_BYTES + bytes);
-        if self == Framing::RangeStream {
-            start_message((1 + encoded_len_varint(bytes as u64) + bytes) as u64, out);
-            start_field(RANGE_RESPONSE_FIELD, bytes as u64, out);
-        }
-        elements.encode(number, out);
     }
 }
 
@@ -160,12 +180,14 @@ impl Producer {
                 self.gaps.pop_front();
                 continue;
             };
-            let (framing, bytes, mut out) = (self.framing, elements.encoded_len(), self.template_upto(at));
-            if framing == Framing::Json && out.is_empty() {
-                out.push(b',');
-            }
+            let end = match self.framing {
+                Framing::RangeStream if self.lists.is_at_end_of_list() => self.template.len(),
+                Framing::RangeStream => 0,
+                Framing::Message | Framing::Json => at,
+            };
+            let (framing, bytes, piece) = (self.framing, elements.encoded_len(), self.template_upto(end));
             let encode = move || {
-                framing.encode(field, elements, bytes, &mut out);
+                let out = framing.encode(piece, field, elements, bytes);
                 drop(page);
                 frame.attach(out)
             };

@@ -78,7 +78,9 @@ async fn assert_same_range(ours: &EtcdClient, theirs: &EtcdClient, request: pb::
     let mut merged = pb::RangeResponse::default();
     while let Some(message) = stream.message().await.unwrap() {
         assert_eq!((merged.header, merged.more, merged.count), (None, false, 0), "only the last message has these");
-        merged.merge(&message.range_response.unwrap().encode_to_vec()[..]).unwrap();
+        let chunk = message.range_response.unwrap();
+        assert!(!chunk.kvs.is_empty() || found.kvs.is_empty(), "a message has no keys for {request:?}");
+        merged.merge(&chunk.encode_to_vec()[..]).unwrap();
     }
     assert!(merged == found, "RangeStream differs for {request:?}");
 }

@@ -204,6 +204,14 @@ impl List {
         self.tail.is_none()
     }
 
+    fn is_exhausted(&self) -> bool {
+        self.kept.is_empty()
+            && self.tail.as_ref().is_none_or(|tail| match tail {
+                Tail::Unread(rest) => rest.left == 0,
+                Tail::Leases { sorted, .. } => sorted.len() == 0,
+            })
+    }
+
     /// Appends items if there is spare memory for them. `is_last` means that no others follow.
     pub(crate) fn keep(&mut self, snapshot: &mut Snapshot, items: Vec<Item>, is_last: bool) -> bool {
         if !items.is_empty() {
@@ -358,6 +366,11 @@ impl Lists {
             left -= bytes;
         }
         Ok(sizes)
+    }
+
+    /// Returns whether the current list has no further part.
+    pub(crate) fn is_at_end_of_list(&self) -> bool {
+        self.lists.front().is_none_or(List::is_exhausted)
     }
 
     /// Returns the next part of the current list. At its end, returns `None` and moves to the next list.

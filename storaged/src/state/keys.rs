@@ -67,7 +67,7 @@ pub(super) const FLOOR: &[u8] = b"f";
 /// Key of the claims.
 pub(super) const CLAIMS: &[u8] = b"u";
 /// Key of the format level, which is the first pair of a snapshot. It sorts before all tree keys.
-pub(super) const LEVEL: &[u8] = b"L";
+pub(super) const LEVEL_RECORD: &[u8] = b"L";
 
 pub(super) fn current(key: &[u8]) -> Vec<u8> {
     joined(b'd', key, &[])

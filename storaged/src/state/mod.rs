@@ -23,6 +23,7 @@ mod chain;
 mod engine;
 mod error;
 mod keys;
+mod legacy;
 mod manifest;
 mod options;
 mod read;

@@ -106,6 +106,37 @@ fn the_main_loop_stays_divided_into_parts() {
     }
 }
 
+/// Returns whether a line of code names the constant of a format level, or compares a level.
+fn tests_a_format_level(line: &str) -> bool {
+    const OPERATORS: [&str; 6] = ["<", "<=", "==", "!=", ">=", ">"];
+    let code = line.split("//").next().unwrap_or(line);
+    let mut names = code.split(|c: char| !c.is_alphanumeric() && c != '_');
+    let is_level = |operand: &str| operand.trim_end_matches(['(', ')', ';', ',']).ends_with(".level");
+    let tokens: Vec<&str> = code.split_whitespace().collect();
+    names.any(|name| name == "LEVEL" || name.ends_with("_LEVEL"))
+        || tokens.windows(3).any(|it| OPERATORS.contains(&it[1]) && (is_level(it[0]) || is_level(it[2])))
+}
+
+/// The rules of old format levels stay for replay, as named predicates in one module.
+#[test]
+fn storaged_compares_format_levels_in_one_place() {
+    let decoders = ["storaged/src/state/records/state_encoding.rs", "storaged/src/state/store/snapshot/sealed.rs"];
+    let mut comparing = BTreeSet::new();
+    for path in files(".rs") {
+        let name = relative(&path);
+        // The engine's levels are those of the LSM tree.
+        let is_exempt = ["/tests", "/state/legacy/", "/state/engine/"].iter().any(|part| name.contains(part));
+        if !name.starts_with("storaged/src/") || is_exempt {
+            continue;
+        }
+        let text = std::fs::read_to_string(&path).expect("the source file should be readable");
+        if text.lines().take_while(|line| *line != "mod tests {").any(tests_a_format_level) {
+            comparing.insert(name);
+        }
+    }
+    assert_eq!(comparing, decoders.map(str::to_owned).into(), "add a predicate to storaged/src/state/legacy/ instead");
+}
+
 /// SEC-16: no behaviour depends on the licence. Nodes store its text, and one file parses it for the status.
 #[test]
 fn the_licence_is_only_displayed() {

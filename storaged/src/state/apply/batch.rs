@@ -15,7 +15,6 @@ use crate::state::records::{self, Session, StateRecord, Version};
 use crate::state::tree::{Change, Changes, LargeBatch, Pin, after_prefix, change_bytes};
 use crate::state::values::large_bytes;
 use bytes::Bytes;
-use mareedb_ipc::wire::stable::command::WATCH_LEVEL;
 use mareedb_ipc::wire::stable::log::LogEntry;
 use mareedb_ipc::wire::{RandomId, Revision, encode};
 use mareedb_planted::planted;
@@ -345,7 +344,7 @@ impl<'a> Batch<'a> {
     /// Commits the writes of the current entry, recording them for the chain and for watches.
     pub(super) fn commit_writes(&mut self) {
         let mut writes = std::mem::take(&mut self.written.writes);
-        if !self.state.is_scaled_etcd() {
+        if self.state.etcd.is_none() || self.state.legacy().sorts_etcd_changes_by_key() {
             writes.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         }
         if self.state.chain.is_some() {
@@ -363,7 +362,7 @@ impl<'a> Batch<'a> {
             let counted = writes.iter().filter(|write| write.delta != 0);
             self.deltas.extend(counted.map(|it| (self.state.clock, Bytes::copy_from_slice(&it.key), it.delta)));
         }
-        if self.state.level >= WATCH_LEVEL && !writes.is_empty() {
+        if !self.state.legacy().records_no_changes() && !writes.is_empty() {
             // Keys of an abandoned restore that merely expire do not prevent the next restore.
             self.state.extension.is_written |=
                 !self.state.partition.has_abandoned_restore || writes.iter().any(|write| !write.kind().is_expiry);

@@ -16,9 +16,7 @@ use crate::state::records::{self, IdempotencyRecord, NEVER, Session, StateRecord
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_config::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
-use mareedb_ipc::wire::stable::command::{
-    Command, IdempotencyKey, MONOTONIC_LEVEL, Op, Outcome, SCALE_LEVEL, SessionRef, Txn,
-};
+use mareedb_ipc::wire::stable::command::{Command, IdempotencyKey, Op, Outcome, SessionRef, Txn};
 use mareedb_ipc::wire::{NodeId, RandomId, encode};
 use mareedb_planted::planted;
 use mareedb_trust::hash::sha256;
@@ -28,7 +26,7 @@ use mareedb_trust::hash::sha256;
 const EXPIRY_BATCH_SIZE: usize = 64;
 /// Number of idempotency keys from which an idle group gets entries that only expire things.
 const IDLE_EXPIRY_KEYS_MIN: u64 = 1_024;
-/// Maximum number of keys that such an entry removes, from [`SCALE_LEVEL`].
+/// Maximum number of keys that such an entry removes.
 const IDLE_EXPIRY_BATCH_SIZE: usize = 256;
 /// Size of the removed keys and outcomes from which such an entry removes no more keys than any other.
 const IDLE_EXPIRY_BYTES: u64 = 4 << 20;
@@ -37,9 +35,6 @@ const IDLE_EXPIRY_DELAY_MS: u64 = 5_000;
 /// Logged time for which expired keys may linger while the key limit is not reached, so that one scan removes many of
 /// them.
 const EXPIRY_SLACK_MS: u64 = 1_000;
-
-/// The format level from which the keys of a slot share one record.
-const SLOT_LEVEL: u32 = 5;
 
 /// Maximum number of sessions per node in BFT mode. Opening another evicts the least recently used one (BFT-14).
 const SESSIONS_PER_NODE_MAX: usize = 16;
@@ -173,7 +168,7 @@ pub(in crate::state) fn ms_until_expiry(state: &StateRecord) -> Option<u64> {
 fn expiry_batch_size(state: &StateRecord, command: &Command) -> usize {
     match command {
         Command::Write { txn, .. } | Command::WriteBy { txn, .. } | Command::WriteAfter { txn, .. }
-            if state.level >= SCALE_LEVEL && matches!(txn.success[..], [Op::ExpireDue]) =>
+            if matches!(txn.success[..], [Op::ExpireDue]) && !state.legacy().expires_few_keys_when_idle() =>
         {
             IDLE_EXPIRY_BATCH_SIZE
         }
@@ -240,7 +235,7 @@ pub(super) fn expire_keys(batch: &mut Batch, command: &Command, context: &ApplyC
 ///
 /// The record is retained until then, because the TTL may be lowered and logged time may run ahead of the wall clock.
 fn signature_valid_until(batch: &Batch, key: &str, at: u64, context: &ApplyContext) -> Result<Option<u64>, StoreError> {
-    if !batch.state.is_bft || batch.state.level < MONOTONIC_LEVEL {
+    if !batch.state.is_bft || batch.state.legacy().expires_signed_writes_early() {
         return Ok(None);
     }
     let until = match batch.get(&keys::expiry(at, key))? {
@@ -277,12 +272,12 @@ pub(super) fn restore_key(
     store_key(batch, key, &record, None)
 }
 
-/// Removes the `i` pair of an idempotency key. Its `e` pair expires as usual below [`SCALE_LEVEL`], or if it belongs to
-/// a slot that has been used again.
+/// Removes the `i` and `e` pairs of an idempotency key. The `e` pair of a slot that has been used again expires as
+/// usual.
 pub(super) fn erase_key(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
     let record: IdempotencyRecord = records::read(raw)?;
     count_key(&mut batch.state, record.fingerprint, -1);
-    if batch.state.level >= SCALE_LEVEL {
+    if !batch.state.legacy().keeps_expiry_of_erased_keys() {
         batch.remove(keys::expiry(record.at, &String::from_utf8_lossy(&key[1..])))?;
     }
     batch.remove(key.to_vec())
@@ -295,7 +290,7 @@ fn store_key(
     signed_until: Option<u64>,
 ) -> Result<(), StoreError> {
     batch.put(keys::idempotency(key), record)?;
-    match signed_until.filter(|_| batch.state.level >= MONOTONIC_LEVEL) {
+    match signed_until.filter(|_| !batch.state.legacy().expires_signed_writes_early()) {
         Some(until) => batch.put(keys::expiry(record.at, key), &until)?,
         None => batch.put(keys::expiry(record.at, key), &())?,
     }
@@ -363,7 +358,7 @@ fn bft_record_identity(
 /// Returns the slot and sequence number of a key, or `None` if the key has a record of its own.
 fn slot_of<'a>(batch: &Batch, key: &'a str) -> Result<Option<(&'a str, u64)>, StoreError> {
     // BFT-11: a Byzantine node could supersede any key of a slot that it has seen.
-    let has_slots = batch.state.level >= SLOT_LEVEL && !batch.state.is_bft;
+    let has_slots = !batch.state.is_bft && !batch.state.legacy().has_no_slots();
     let Some(slot) = keys::parse_slot_key(key).filter(|_| has_slots) else {
         return Ok(None);
     };

@@ -9,12 +9,12 @@ use super::txn::ranges;
 use super::write;
 use crate::state::error::StoreError;
 use crate::state::keys;
+use crate::state::legacy::Legacy;
 use crate::state::records::{ExpiryTarget, Lease};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::expiry::Expiry;
-use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_planted::planted;
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -24,14 +24,18 @@ fn target_of<'a>(key: &[u8], expiry: &'a Expiry) -> Option<&'a Bytes> {
     expiry.target(key).filter(|_| expiry.lease != 0)
 }
 
+/// Like [`target_of`], but returns `None` if the group has no index yet.
+fn indexed_target<'a>(batch: &Batch, key: &[u8], expiry: &'a Expiry) -> Option<&'a Bytes> {
+    target_of(key, expiry).filter(|_| !batch.state.legacy().has_no_expiry_target_index())
+}
+
 fn may_have_targets(batch: &Batch) -> bool {
     batch.state.partition.has_on_expiry && batch.state.extension.leases > 0
 }
 
 /// Records which leases may have keys that are not indexed. Must be called before the format level is raised.
 pub(super) fn on_raise(batch: &mut Batch, level: u32) -> Result<(), StoreError> {
-    if batch.state.level < TICKET_LEVEL
-        && level >= TICKET_LEVEL
+    if batch.state.legacy().ends_at(level, Legacy::has_no_expiry_target_index)
         && batch.state.etcd.is_none()
         && may_have_targets(batch)
     {
@@ -48,7 +52,7 @@ pub(super) fn on_raise(batch: &mut Batch, level: u32) -> Result<(), StoreError> 
 
 /// Adds a new version to the index if it has a target.
 pub(super) fn index(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
-    if batch.state.level >= TICKET_LEVEL && target_of(key, expiry).is_some() {
+    if indexed_target(batch, key, expiry).is_some() {
         batch.replace(keys::expiry_source(expiry.lease, key), None, Some(Bytes::new()));
     }
 }
@@ -98,7 +102,7 @@ pub(super) fn are_any_tracked(batch: &Batch) -> Result<bool, StoreError> {
 
 /// Removes a version that is no longer current from the index, and stops tracking its target.
 pub(super) fn untrack(batch: &mut Batch, key: &[u8], expiry: &Expiry) -> Result<(), StoreError> {
-    let Some(target) = target_of(key, expiry).filter(|_| batch.state.level >= TICKET_LEVEL) else { return Ok(()) };
+    let Some(target) = indexed_target(batch, key, expiry) else { return Ok(()) };
     batch.remove(keys::expiry_source(expiry.lease, key))?;
     let pair = keys::expiry_target(target);
     let is_tracked = |lease: Lease| lease.ended_at().is_some();

@@ -31,15 +31,15 @@ pub(super) mod write_cache;
 use super::chain::Chain;
 use super::chain::expected_leaf::may_be_leaf_of;
 use super::error::StoreError;
-use super::records::retention;
+use super::legacy::Legacy;
+use super::records::{check_level, retention};
 use batch::Batch;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{
-    Command, IdempotencyKey, LEVEL, Outcome, PARTITION_LEVEL, Rules, SCALE_LEVEL, Stamp, WATCH_LEVEL, after_stamp,
-    is_from_newer_version, unstamp,
+    Command, IdempotencyKey, Outcome, Rules, Stamp, after_stamp, is_from_newer_version, unstamp,
 };
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
-use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, SealMark};
+use mareedb_ipc::wire::stable::tamperlock::SealMark;
 use mareedb_ipc::wire::stable::ticket::Ticket;
 use mareedb_ipc::wire::{Revision, encode};
 use mareedb_ipc::world::wall_ms;
@@ -81,9 +81,9 @@ impl ApplyContext<'_> {
 fn decode_entry(entry: &LogEntry, payload: &Bytes) -> Result<(Stamp, Command), StoreError> {
     let at = entry.position;
     match unstamp(payload) {
-        Ok((_, Command::Raise { level })) if level > LEVEL => {
-            let message = format!("entry {at} requires format level {level}, but this version supports up to {LEVEL}");
-            Err(StoreError::Newer(message))
+        Ok(read @ (_, Command::Raise { level })) => {
+            check_level(format_args!("entry {at}"), level)?;
+            Ok(read)
         }
         Ok(read) => Ok(read),
         Err(_) if is_from_newer_version(payload) => Err(StoreError::Newer(format!("unknown command in entry {at}"))),
@@ -140,15 +140,14 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
             };
             expiry::advance_clock(&mut batch.state, stamp.elapsed_ms);
             if let (Command::Raise { level }, Clocking::At(_)) = (&command, clocking)
-                && *level >= WATCH_LEVEL
-                && batch.state.level < WATCH_LEVEL
+                && batch.state.legacy().ends_at(*level, Legacy::records_no_changes)
             {
                 if batch.state.etcd.is_some() {
                     // A recovery may already have skipped revisions.
                     batch.state.extension.changes_since = batch.state.oldest;
                 } else {
                     // Every write has a session, and a session can expire only after some time has been logged.
-                    let expiry_ms = if *level >= SCALE_LEVEL { SESSION_TTL_MS_MIN } else { 0 };
+                    let expiry_ms = if Legacy::at(*level).counts_logged_time_as_use() { 0 } else { SESSION_TTL_MS_MIN };
                     batch.state.extension.is_written = before.0 > expiry_ms || batch.sessions().next().is_some();
                     batch.state.extension.changes_since = revision;
                 }
@@ -244,7 +243,7 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
         | Command::Sweep
         | Command::Advance { .. }
         | Command::WriteAfter { .. }
-            if batch.state.level < PARTITION_LEVEL =>
+            if batch.state.legacy().rejects_partition_commands() =>
         {
             encode(&Outcome::Unsupported).into()
         }
@@ -293,15 +292,18 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
             encode(&Outcome::Led).into()
         }
         Command::Raise { level } => {
-            if level >= PARTITION_LEVEL && batch.state.level < PARTITION_LEVEL {
+            if batch.state.legacy().ends_at(level, Legacy::ignores_expiry_puts_to_other_keys) {
                 batch.state.partition.has_on_expiry = batch.state.extension.due_pairs > 0;
+            }
+            // Locks and signed writes need to know which of their records predate the rules of level 4.
+            if batch.state.legacy().ends_at(level, Legacy::keeps_lock_tokens) {
                 batch.state.partition.since = context.revision;
             }
             expiry_targets::on_raise(batch, level)?;
             shared_leases::on_raise(&mut batch.state, level);
             // From now on the state record uses the new format. The level never decreases.
             batch.state.level = batch.state.level.max(level);
-            if level >= CHAIN_LEVEL && batch.state.chain.is_none() {
+            if batch.state.chain.is_none() && !Legacy::at(level).has_no_chain() {
                 batch.state.chain = Some(Chain::begin(context.index, batch.state.clock));
             }
             raise_outcome(batch)

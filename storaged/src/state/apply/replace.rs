@@ -7,13 +7,13 @@ use super::batch::Batch;
 use super::txn::Abort;
 use super::{abandoned_restore, restore};
 use crate::state::records::Restore;
-use mareedb_ipc::wire::stable::command::{OpResult, Outcome, SCALE_LEVEL};
+use mareedb_ipc::wire::stable::command::{OpResult, Outcome};
 use mareedb_ipc::wire::stable::restore::Replacement;
 use mareedb_planted::planted;
 
 pub(super) fn step(batch: &mut Batch, replacement: &Replacement) -> Result<OpResult, Abort> {
     let state = &mut batch.state;
-    if state.level < SCALE_LEVEL || state.is_bft {
+    if state.legacy().rejects_replacements() || state.is_bft {
         return Err(Abort::Rejected(Outcome::Unsupported));
     }
     let empty = Restore { backup: replacement.backup, records: 0, is_complete: false };

@@ -17,7 +17,7 @@ use crate::state::keys;
 use crate::state::records::{self, EtcdState, Restore, StateRecord, Version};
 use mareedb_config::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, TTL_MS_MAX};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, PARTITION_LEVEL, SCALE_LEVEL};
+use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome};
 use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
 use mareedb_planted::planted;
 use std::collections::BTreeSet;
@@ -90,7 +90,9 @@ pub(super) fn etcd_step(
     check_etcd_revision(revision)?;
     if batch.state.partition.has_abandoned_restore {
         // RESTORE-1: only a replacement has something to delete without having restored any records.
-        if batch.state.extension.restore.is_some_and(|restore| restore.records == 0) && batch.state.is_scaled_etcd() {
+        if batch.state.extension.restore.is_some_and(|restore| restore.records == 0)
+            && !batch.state.legacy().rejects_replacements()
+        {
             return Err(Abort::Rejected(Outcome::Restoring));
         }
         abandon_etcd(batch)?;
@@ -185,7 +187,7 @@ pub(super) fn abandon(batch: &mut Batch) -> OpResult {
     match restore.take_if(|restore| !restore.is_complete) {
         Some(Restore { records, is_complete, .. }) => {
             // After a split, no partition could tell whether clients have since written to another.
-            if batch.state.level >= PARTITION_LEVEL && batch.state.partition.range.is_none() {
+            if batch.state.partition.range.is_none() && !batch.state.legacy().keeps_abandoned_restores() {
                 (batch.state.partition.has_abandoned_restore, batch.state.extension.is_written) = (true, false);
             }
             OpResult::Restore { records, is_complete }
@@ -271,7 +273,7 @@ fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyCont
             Record::Item(item) => {
                 let lease = item.expiry.as_ref().map_or(0, |expiry| expiry.lease);
                 let has_lease = lease == 0
-                    || batch.state.level >= PARTITION_LEVEL
+                    || !batch.state.legacy().requires_leases_of_restored_keys()
                     || leases.contains(&lease)
                     || expiry::live_lease(batch, lease)?.is_some();
                 bytes += write::size(&item.key, Some(&item.value));
@@ -318,7 +320,7 @@ fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyCont
 
 /// Returns whether a lease that has no time left is restored as ending.
 fn restores_ends(state: &StateRecord) -> bool {
-    state.level >= SCALE_LEVEL && state.etcd.is_none()
+    state.etcd.is_none() && !state.legacy().restores_ended_leases_as_live()
 }
 
 /// Returns whether a restored key can keep its lease.

@@ -7,7 +7,7 @@ use super::restore;
 use crate::state::records::StateRecord;
 use mareedb_config::bounds::TTL_MS_MAX;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{Command, Op, PARTITION_LEVEL, Stamp};
+use mareedb_ipc::wire::stable::command::{Command, Op, Stamp};
 use mareedb_ipc::wire::stable::ticket::{Ticket, ticket_after};
 use mareedb_planted::planted;
 
@@ -26,7 +26,7 @@ pub(super) enum Clocking {
 /// revisions cannot be exhausted.
 fn min_revision(state: &StateRecord, command: &Command, stamp: Stamp) -> Revision {
     let wanted = match command {
-        _ if state.level < PARTITION_LEVEL => 0,
+        _ if state.legacy().rejects_partition_commands() => 0,
         Command::Advance { to: Revision(0) } => {
             // REC-8: only a recovery of the meta group has a stamp.
             return Revision(state.clock.max(stamp.revision).0.saturating_add(Revision::from_unix_ms(1_000).0));
@@ -109,7 +109,7 @@ pub(super) fn clocking(
             _ => Clocking::Unchanged,
         },
         // Advance no further than requested, or clocks that follow each other would never converge.
-        None if matches!(command, Command::Advance { .. }) && state.level >= PARTITION_LEVEL => {
+        None if matches!(command, Command::Advance { .. }) && !state.legacy().rejects_partition_commands() => {
             Clocking::At(minimum.max(clock))
         }
         // LIN-3: the revision exceeds all earlier ones, regardless of the leader's clock.

@@ -10,6 +10,7 @@ use super::txn::Abort;
 use super::{closed_keys, expiry_elsewhere, expiry_targets};
 use crate::state::error::StoreError;
 use crate::state::keys::{self, Due};
+use crate::state::legacy::Legacy;
 use crate::state::records::{self, Adopters, Lease, LeaseMarks, NEVER, Sharing, StateRecord};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
@@ -18,7 +19,6 @@ use mareedb_ipc::wire::stable::command::{OpResult, Outcome};
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::stable::partition::BOUNDARY_BYTES_MAX;
 use mareedb_ipc::wire::stable::shared_lease::{ADOPTION_MS, Ending, LeaseStep};
-use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_planted::planted;
 use std::ops::Bound;
 
@@ -127,7 +127,7 @@ fn narrow(
 
 /// Records a recovery, which outdates all live leases ([`LeaseMarks::recovery_of`]).
 pub(super) fn on_recovery(state: &mut StateRecord) {
-    if state.level >= TICKET_LEVEL {
+    if !state.legacy().ignores_recoveries() {
         outdate_leases(state);
     }
 }
@@ -136,7 +136,7 @@ pub(super) fn on_recovery(state: &mut StateRecord) {
 /// the partition may have lost an earlier raise, and a `Release` after it.
 pub(super) fn on_raise(state: &mut StateRecord, level: u32) {
     let has_adopted = state.etcd.is_none() && !state.partition.owns_leases() && state.extension.leases > 0;
-    if has_adopted && state.level < TICKET_LEVEL && level >= TICKET_LEVEL {
+    if has_adopted && state.legacy().ends_at(level, Legacy::ignores_recoveries) {
         outdate_leases(state);
     }
 }

@@ -12,10 +12,9 @@ use crate::state::records::holds::Wanted;
 use crate::state::records::{Partitioning, Splitting, StateRecord};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
-use mareedb_ipc::wire::stable::command::{Outcome, SCALE_LEVEL};
+use mareedb_ipc::wire::stable::command::Outcome;
 use mareedb_ipc::wire::stable::log::{KeyRange, SnapshotMeta};
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, Split, SplitRejection};
-use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use mareedb_planted::planted;
 use std::ops::Bound;
@@ -75,7 +74,7 @@ fn rejection(batch: &Batch, at: &[u8], range: &KeyRange) -> Result<Option<SplitR
         Some(SplitRejection::Outside)
     } else if batch.state.extension.is_restoring() && !is_restore_divisible(&batch.state) {
         Some(SplitRejection::Restoring)
-    } else if batch.state.level < TICKET_LEVEL
+    } else if batch.state.legacy().rejects_splits_across_expiry_puts()
         && batch.state.partition.has_on_expiry
         && writes_across(batch, at, range)?
     {
@@ -87,7 +86,7 @@ fn rejection(batch: &Batch, at: &[u8], range: &KeyRange) -> Result<Option<SplitR
 
 /// Returns whether a restore has no records yet, so that each half of a split can continue it with its own (ADR 57).
 fn is_restore_divisible(state: &StateRecord) -> bool {
-    state.level >= SCALE_LEVEL
+    !state.legacy().rejects_splits_during_restores()
         && !state.partition.has_abandoned_restore
         && state.extension.restore.is_some_and(|it| it.records == 0)
 }

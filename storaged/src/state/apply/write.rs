@@ -11,7 +11,6 @@ use crate::state::records::{self, Version, VersionRef};
 use crate::state::values::large_bytes;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{PARTITION_LEVEL, SCALE_LEVEL};
 use mareedb_ipc::wire::stable::expiry::Expiry;
 use mareedb_ipc::wire::stable::local_query::ChangeKind;
 use mareedb_planted::planted;
@@ -31,7 +30,7 @@ const NATIVE_LIMITS: UnnamedLimits = UnnamedLimits { keys: 4096, key_bytes: 1 <<
 /// Below format level 5, these also limit an etcd delete, which clients cannot divide into parts.
 const ETCD_LIMITS: UnnamedLimits = UnnamedLimits { keys: 100_000, key_bytes: 16 << 20, value_bytes: 128 << 20 };
 
-/// From format level 5, the size of the replaced versions that an etcd request holds in memory.
+/// The size of the replaced versions that an etcd request holds in memory.
 const REPLACED_BYTES_HELD: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
 
 /// The cause of a change to a key.
@@ -180,7 +179,7 @@ pub(super) fn put(
     // or enters the queue counts as newly created, so that its old token fails and it cannot overtake the holder.
     let continued = old.as_ref().filter(|old| {
         planted!(LockTokensKept => return true);
-        batch.state.level < PARTITION_LEVEL
+        batch.state.legacy().keeps_lock_tokens()
             || batch.state.etcd.is_some()
             || is_in_lock_queue(key, old.expiry.as_deref()) == is_in_lock_queue(key, expiry.as_deref())
     });
@@ -330,8 +329,7 @@ pub(super) fn remove_foreign(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Resu
     if let Some(expiry) = old.expiry.as_ref().filter(|expiry| expiry.lease != 0) {
         shared_leases::on_key_moved(batch, expiry.lease, key)?;
     }
-    if raw.len() >= large_bytes() && batch.state.level < SCALE_LEVEL {
-        // Release 0.3.0 frees a large value only through the history, and all replicas must have the same history.
+    if raw.len() >= large_bytes() && batch.state.legacy().frees_large_values_through_history() {
         supersede(batch, key, &old, raw, batch.state.clock)?;
     } else {
         release_version(batch, key, &old)?;
@@ -374,16 +372,16 @@ fn supersede(
     release_version(batch, key, old)?;
     batch.written.superseded_bytes += raw.len();
     batch.superseded_bytes += (key.len() + raw.len()) as u64;
-    let has_level = batch.state.level > 0;
+    let is_individual = batch.state.legacy().removes_old_versions_individually();
     // Compaction drops small versions. Large ones are removed individually, because value files track their usage
-    // (SM-13). Releases before format level 1 support only individual removal.
-    if has_level && raw.len() < large_bytes() {
+    // (SM-13).
+    if !is_individual && raw.len() < large_bytes() {
         let history = keys::superseded(key, old.modified, revision);
         add_replaced(batch, history, key, raw);
         return Ok(true);
     }
     let history = keys::history(key, old.modified);
-    let garbage = if has_level { records::LARGE } else { &[] };
+    let garbage = if is_individual { &[] } else { records::LARGE };
     batch.add_history(keys::garbage(revision, &history), Bytes::from_static(garbage));
     add_replaced(batch, history, key, raw);
     Ok(false)

@@ -9,7 +9,7 @@ use crate::state::records::{LeaseMarks, StateRecord, Version};
 use crate::state::tree::{Pin, after_prefix};
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{Item, Order, WATCH_LEVEL};
+use mareedb_ipc::wire::stable::command::{Item, Order};
 use mareedb_ipc::wire::stable::forwarded::{ReadError, Sorted};
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_planted::planted;
@@ -57,7 +57,7 @@ impl View {
             clock: state.clock,
             oldest: state.oldest.max(floor),
             changes_since: state.extension.changes_since,
-            records_changes: state.level >= WATCH_LEVEL,
+            records_changes: !state.legacy().records_no_changes(),
             is_etcd: state.etcd.is_some(),
             compacted: state.etcd.map_or(Revision(0), |_| state.oldest_readable()),
             is_restoring: state.extension.is_restoring(),

@@ -10,7 +10,7 @@ use crate::state::tree::{Pin, after_prefix};
 use crate::state::values::ValuePointer;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{Item, WATCH_LEVEL};
+use mareedb_ipc::wire::stable::command::Item;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
@@ -31,7 +31,7 @@ pub(crate) struct ReadPoint {
 impl ReadPoint {
     /// Returns the point for a revision within the regular history, or `None` for the current state.
     pub(crate) fn recent(state: &StateRecord, revision: Revision) -> Option<ReadPoint> {
-        let has_changes = state.level >= WATCH_LEVEL && revision >= state.extension.changes_since;
+        let has_changes = !state.legacy().records_no_changes() && revision >= state.extension.changes_since;
         (revision < state.clock).then_some(ReadPoint { revision, space: HistorySpace::Recent, has_changes })
     }
 

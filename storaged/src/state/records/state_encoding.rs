@@ -7,6 +7,7 @@ use mareedb_ipc::wire::stable::command::{LEVEL, PARTITION_LEVEL, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::tamperlock::CHAIN_LEVEL;
 use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::{Revision, decode_first, encode_into};
+use std::fmt::Display;
 
 /// The base format version. The version is the first byte of the state record and applies to all records.
 const VERSION: u8 = 4;
@@ -127,7 +128,7 @@ impl StateRecord {
                 return Err(StoreError::Damaged(format!("the state record has invalid format version {version}")));
             }
         };
-        check_level(state.level)?;
+        check_level("the state", state.level)?;
         if (head[0] >= VERSION_EXTENDED) != (state.level >= WATCH_LEVEL)
             || (head[0] == VERSION_PARTITIONED) != (state.level >= PARTITION_LEVEL)
         {
@@ -183,13 +184,13 @@ fn with_checksum(mut record: Vec<u8>) -> Vec<u8> {
     record
 }
 
-/// Checks that this version supports a format level.
+/// Checks that this version supports the format level that `subject` requires.
 ///
 /// # Errors
 /// Returns [`StoreError::Newer`] if the level is too high.
-pub(in crate::state) fn check_level(level: u32) -> Result<(), StoreError> {
+pub(in crate::state) fn check_level(subject: impl Display, level: u32) -> Result<(), StoreError> {
     if level > LEVEL {
-        let message = format!("the state requires format level {level}, but this version supports up to {LEVEL}");
+        let message = format!("{subject} requires format level {level}, but this version supports up to {LEVEL}");
         return Err(StoreError::Newer(message));
     }
     Ok(())

@@ -5,12 +5,12 @@ use super::{LeaseMarks, NEVER};
 use crate::state::chain::Chain;
 use crate::state::error::StoreError;
 use crate::state::keys;
+use crate::state::legacy::Legacy;
 use crate::state::tree::Pin;
 use bytes::Bytes;
-use mareedb_ipc::wire::stable::command::{Rules, SCALE_LEVEL};
+use mareedb_ipc::wire::stable::command::Rules;
 use mareedb_ipc::wire::stable::log::{KeyRange, SnapshotMeta};
 use mareedb_ipc::wire::stable::partition::SplitRejection;
-use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::{GroupId, NodeId, Revision};
 use mareedb_planted::planted;
 use serde::{Deserialize, Serialize};
@@ -246,14 +246,14 @@ impl StateRecord {
         self.oldest.max(self.etcd.and_then(|etcd| etcd.compacted).unwrap_or_default())
     }
 
-    /// Returns whether this is the etcd group at a format level without limits on the size of a write.
-    pub(in crate::state) fn is_scaled_etcd(&self) -> bool {
-        self.etcd.is_some() && self.level >= SCALE_LEVEL
+    /// Returns the old rules that still apply at the group's format level.
+    pub(in crate::state) fn legacy(&self) -> Legacy {
+        Legacy::at(self.level)
     }
 
     /// Returns whether this is a partition of a split cluster that takes its revisions from tickets (ADR 55).
     pub(in crate::state) fn uses_tickets(&self) -> bool {
-        self.level >= TICKET_LEVEL && self.partition.range.is_some()
+        self.partition.range.is_some() && !self.legacy().has_no_tickets()
     }
 
     /// Returns whether revisions follow the leader's clock. Those of the etcd group count changes instead.
@@ -263,7 +263,7 @@ impl StateRecord {
 
     /// Returns whether this group accepts rounds (ADR 70). Only the leader of the meta group proposes them.
     pub(in crate::state) fn decides_transactions(&self) -> bool {
-        self.level >= TICKET_LEVEL && self.partition.range.is_none() && self.etcd.is_none() && !self.is_bft
+        self.partition.range.is_none() && self.etcd.is_none() && !self.is_bft && !self.legacy().rejects_rounds()
     }
 
     /// Returns whether history expires with time. Otherwise it is kept until an etcd client compacts it.

@@ -18,6 +18,7 @@ use super::chain::{ChainReader, Leaves};
 use super::engine::Urgency;
 use super::error::StoreError;
 use super::keys;
+use super::legacy::Legacy;
 use super::manifest::ListedReplica;
 use super::options::StoreOptions;
 use super::read::changes::Bookmarks;
@@ -184,8 +185,8 @@ impl Replica {
         self.state.write().meta.last_applied = Some(last);
         self.persisted.lock().last_applied = Some(last);
     }
-    pub(super) fn level(&self) -> u32 {
-        self.state.read().level
+    pub(super) fn legacy(&self) -> Legacy {
+        self.state.read().legacy()
     }
     pub(super) fn persisted(&self) -> SnapshotMeta {
         self.persisted.lock().clone()

@@ -7,7 +7,6 @@ use super::Store;
 use crate::io::free_bytes;
 use crate::state::replica::compaction::Pressure;
 use crate::state::replica::compaction::cleanup::Cleanup;
-use mareedb_ipc::wire::stable::command::WATCH_LEVEL;
 use std::sync::atomic::Ordering;
 
 /// Space for a log segment, a flush, and the bytes that flushes leave free.
@@ -38,8 +37,7 @@ impl Store {
             let (bytes, disk_bytes) = (replica.tree().table_bytes(), replica.disk_bytes());
             tables += bytes;
             live_tables = bytes.min(replica.with_state(|state| state.data_bytes)).max(live_tables);
-            // Below this format level an idle leader logs no time, so history expires only with further writes.
-            is_pending |= replica.level() >= WATCH_LEVEL && replica.cleanup.lock().is_pending(disk_bytes);
+            is_pending |= replica.cleanup.lock().is_pending(disk_bytes);
         }
         let unflushed = self.unflushed_bytes();
         let stored = self.data_bytes() + unflushed;

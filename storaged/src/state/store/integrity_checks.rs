@@ -4,7 +4,7 @@ use super::{Listener, Store};
 use crate::state::error::StoreError;
 use crate::state::replica::Replica;
 use crate::state::seal::Sealed;
-use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, IntegrityStatus};
+use mareedb_ipc::wire::stable::tamperlock::IntegrityStatus;
 use mareedb_planted::planted;
 use std::sync::atomic::Ordering;
 
@@ -86,7 +86,7 @@ impl Store {
         let mut replicas = self.all_replicas();
         let mut budget = ROUND_BYTES;
         for replica in select_for_round(&mut replicas, self.0.scrubbed.fetch_add(1, Ordering::Relaxed)) {
-            if replica.integrity.is_quarantined() || replica.level() < CHAIN_LEVEL {
+            if replica.integrity.is_quarantined() || replica.legacy().skips_scrubbing() {
                 continue;
             }
             let tree = replica.tree();

@@ -9,7 +9,6 @@ use crate::state::keys::bound_bytes_max;
 use crate::state::read::changes;
 use crate::state::read::query::View;
 use crate::state::replica::{Replica, check_length};
-use mareedb_ipc::wire::stable::command::{PARTITION_LEVEL, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::etcd::ScanQuery;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{
@@ -89,7 +88,7 @@ impl Store {
     ) -> Result<Result<LocalQueryResponse, LocalQueryError>, StoreError> {
         replica.integrity.check()?;
         // Read the level before pinning, so that the pinned tree is known to record changes.
-        let has_changes = replica.level() >= WATCH_LEVEL;
+        let has_changes = !replica.legacy().records_no_changes();
         let mut view = match replica.view(local_query.min_index) {
             Ok(view) => view,
             Err(rejection) => return Ok(Err(rejection.into())),
@@ -108,9 +107,9 @@ impl Store {
         Ok(match &local_query.kind {
             LocalQueryKind::Expiring | LocalQueryKind::KeepBackup { .. } => Ok(LocalQueryResponse::Done),
             LocalQueryKind::Status => Ok(LocalQueryResponse::Status(status(replica, &view))),
-            LocalQueryKind::PartitionLevelSince => Ok(LocalQueryResponse::PartitionLevelSince(
-                replica.with_state(|state| (state.level >= PARTITION_LEVEL).then_some(state.partition.since)),
-            )),
+            LocalQueryKind::PartitionLevelSince => {
+                Ok(LocalQueryResponse::PartitionLevelSince(Some(replica.with_state(|state| state.partition.since))))
+            }
             _ if view.state.is_restoring => Err(ReadError::Restoring.into()),
             LocalQueryKind::IsUsed => Ok(LocalQueryResponse::IsUsed(
                 replica.with_state(|state| state.extension.is_written || state.partition.has_abandoned_restore),

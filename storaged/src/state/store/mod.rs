@@ -220,7 +220,7 @@ impl Store {
     /// Returns the highest format level of any group.
     pub fn level(&self) -> u32 {
         let replicas = self.0.replicas.read();
-        let levels = replicas.values().map(|replica| replica.level());
+        let levels = replicas.values().map(|replica| replica.with_state(|state| state.level));
         levels.max().unwrap_or(0)
     }
 

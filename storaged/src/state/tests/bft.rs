@@ -108,7 +108,7 @@ fn a_snapshot_is_installed_only_with_the_root_that_others_have_computed() {
     assert!(install(&chunk, seal).unwrap_err().contains("no seal covers"));
     // The node could not be rolled back if it wrote value files at a level that the cluster has not reached.
     let mut chunk = complete.clone();
-    assert_eq!(&chunk.entries[0].0[..], keys::LEVEL);
+    assert_eq!(&chunk.entries[0].0[..], keys::LEVEL_RECORD);
     chunk.entries[0].1 = mareedb_ipc::wire::encode(&MONOTONIC_LEVEL).into();
     assert!(install(&chunk, seal).unwrap_err().contains("a higher format level"));
     assert_eq!(receiver.applied(GROUP).unwrap().last_applied, None);

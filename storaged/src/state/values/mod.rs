@@ -19,10 +19,10 @@ use super::engine::compaction_horizon::CompactionHorizon;
 use super::engine::{Engine, Snapshot, Urgency};
 use super::error::StoreError;
 use super::keys;
+use super::legacy::Legacy;
 use crate::io::sync_dir;
 use bytes::Bytes;
 use files::ValueFiles;
-use mareedb_ipc::wire::stable::command::SCALE_LEVEL;
 use mareedb_ipc::wire::{Revision, decode_first};
 use mareedb_ipc::world::is_simulated;
 use mareedb_planted::planted;
@@ -83,7 +83,11 @@ impl ValueStore {
 
     /// Returns whether large values go to value files.
     pub(super) fn separates(&self) -> bool {
-        self.level.load(Ordering::Relaxed) > 0
+        !self.legacy().keeps_large_values_in_tree()
+    }
+
+    fn legacy(&self) -> Legacy {
+        Legacy::at(self.level.load(Ordering::Relaxed))
     }
 
     /// Stores values as a format level allows from now on.
@@ -98,7 +102,7 @@ impl ValueStore {
         let Some((pointer, is_buffered)) = is_large.then(|| self.assign_pointer(key, value, seqno)).flatten() else {
             return value.len() as u64;
         };
-        let has_summary = self.level.load(Ordering::Relaxed) >= SCALE_LEVEL;
+        let has_summary = !self.legacy().omits_value_summaries();
         *value = if has_summary { pointer.encode_with_summary(value) } else { pointer.encode().into() }.into();
         if is_buffered { pointer.bytes.into() } else { 0 }
     }

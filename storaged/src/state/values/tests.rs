@@ -4,6 +4,7 @@ use file::HEADER;
 use lsm_tree::Cache;
 use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::encode;
+use mareedb_ipc::wire::stable::command::SCALE_LEVEL;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::fs;

@@ -19,9 +19,9 @@ pub(super) fn usable(batch: &Batch, id: u64, restriction: Option<&Restriction>) 
     let lease = expiry::live_lease(batch, id)?.ok_or(Rejection::LeaseNotFound)?;
     planted!(EtcdLeasesShared => return Ok(lease));
     if let Some(Restriction { user, prefixes }) = restriction {
-        // From format level 5, only the keys of a lease decide, as in etcd.
-        let has_other_owner = !batch.state.is_scaled_etcd() && !lease.user.is_empty() && lease.user != *user;
-        if has_other_owner || has_key_outside(batch, id, prefixes)? {
+        let has_other_owner = !lease.user.is_empty() && lease.user != *user;
+        let is_reserved = has_other_owner && batch.state.legacy().reserves_etcd_leases_for_their_owner();
+        if is_reserved || has_key_outside(batch, id, prefixes)? {
             return Err(Rejection::LeaseForbidden.into());
         }
     }

@@ -13,7 +13,7 @@ use super::{ApplyContext, bulk_delete, replace, restore};
 use crate::state::error::StoreError;
 use crate::state::records::{EtcdState, StateRecord};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, Op, OpResult, Outcome, Txn, TxnResult, WATCH_LEVEL};
+use mareedb_ipc::wire::stable::command::{Op, OpResult, Outcome, Txn, TxnResult};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, LOST_REVISIONS_MAX, Rejection};
 use mareedb_ipc::wire::stable::packed_steps;
 use mareedb_planted::planted;
@@ -52,8 +52,8 @@ pub(crate) fn initialize(state: &mut StateRecord) {
 pub(super) fn skip_lost_revisions(state: &mut StateRecord) {
     state.clock.0 += LOST_REVISIONS_MAX;
     state.oldest = state.clock;
-    // DET-1: the extension is not stored below this level, so a restart would lose the value.
-    if state.level >= WATCH_LEVEL {
+    // DET-1: a restart would lose the value if the state record did not store it.
+    if !state.legacy().records_no_changes() {
         state.extension.changes_since = state.clock;
     }
 }
@@ -62,7 +62,7 @@ pub(super) fn skip_lost_revisions(state: &mut StateRecord) {
 pub(super) fn transact(batch: &mut Batch, txn: &Txn, context: &ApplyContext) -> Result<Outcome, StoreError> {
     let was_restoring = batch.state.extension.is_restoring();
     let result = match (&txn.success[..], txn.etcd()) {
-        _ if batch.state.level < ETCD_LEVEL => return Ok(Outcome::Unsupported),
+        _ if batch.state.legacy().rejects_etcd_writes() => return Ok(Outcome::Unsupported),
         (
             _,
             Some(
@@ -73,7 +73,7 @@ pub(super) fn transact(batch: &mut Batch, txn: &Txn, context: &ApplyContext) -> 
                 | EtcdRequest::FinishRestore { .. }
                 | EtcdRequest::PackedSteps { .. },
             ),
-        ) if !batch.state.is_scaled_etcd() => {
+        ) if batch.state.legacy().allows_only_basic_etcd_requests() => {
             return Ok(Outcome::Unsupported);
         }
         (_, Some(request)) => execute(batch, request, context),

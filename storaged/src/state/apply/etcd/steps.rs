@@ -3,8 +3,8 @@
 //! As in etcd, this takes three passes. All conditions are evaluated against the state before the request, which
 //! selects the steps. Those are checked for errors, and then run in order.
 //!
-//! From format level 5, a request may both put and delete a key. Its steps and watches see each change, but a
-//! key has only one version per revision, so the history gets only the last.
+//! A request may both put and delete a key. Its steps and watches see each change, but a key has only one version per
+//! revision, so the history gets only the last.
 
 use super::{Failure, at_next_revision, check_revision, leases};
 use crate::state::apply::batch::Batch;
@@ -14,6 +14,7 @@ use crate::state::apply::write::{self, Cause};
 use crate::state::apply::{ApplyContext, bulk_delete};
 use crate::state::error::StoreError;
 use crate::state::keys;
+use crate::state::legacy::Legacy;
 use crate::state::read::stored::Stored;
 use bytes::Bytes;
 use mareedb_config::bounds::OUTCOME_BYTES_MAX;
@@ -49,12 +50,12 @@ pub(super) fn execute(
     is_packed: bool,
     context: &ApplyContext,
 ) -> Result<Vec<(usize, StepResult)>, Failure> {
-    let mut budget = Budget { is_scaled: batch.state.is_scaled_etcd(), ..Budget::default() };
+    let mut budget = Budget { legacy: batch.state.legacy(), ..Budget::default() };
     let mut results = select(batch, steps, is_packed, &mut budget)?;
     check(batch, results.iter().map(|(index, _)| &steps[*index]), restriction)?;
     let (quota, before) = (context.rules.quota_bytes, batch.state.data_bytes);
     let run_all = |batch: &mut Batch| {
-        batch.written.unheld = budget.is_scaled.then(Vec::new);
+        batch.written.unheld = (!budget.legacy.holds_etcd_values_in_memory()).then(Vec::new);
         for (index, result) in &mut results {
             if let StepResult::Keys(_) = result {
                 *result = run(batch, &steps[*index], &mut budget)?;
@@ -86,8 +87,7 @@ fn atomically(batch: &mut Batch, run: impl FnOnce(&mut Batch) -> Result<(), Fail
 /// Accounts for what one request reads and returns.
 #[derive(Default)]
 struct Budget {
-    /// Whether scans are unlimited, and items that do not fit in the outcome are deferred instead of rejected.
-    is_scaled: bool,
+    legacy: Legacy,
     scanned_keys: usize,
     scanned_bytes: usize,
     /// Size of the outcome, which is stored.
@@ -105,7 +105,7 @@ struct Budget {
 impl Budget {
     fn check(&self) -> Result<(), Rejection> {
         let is_small = self.scanned_keys <= SCAN_KEYS_MAX && self.scanned_bytes <= SCAN_BYTES_MAX;
-        let fits = (is_small || self.is_scaled)
+        let fits = (is_small || !self.legacy.limits_etcd_scans())
             && self.result_bytes <= OUTCOME_BYTES_MAX
             && self.response_bytes <= RESPONSE_BYTES_MAX;
         if fits { Ok(()) } else { Err(Rejection::TooLarge) }
@@ -117,7 +117,7 @@ impl Budget {
     }
 
     fn defers(&self, bytes: usize) -> bool {
-        self.is_scaled && self.result_bytes + bytes > OUTCOME_BYTES_MAX
+        !self.legacy.rejects_large_etcd_outcomes() && self.result_bytes + bytes > OUTCOME_BYTES_MAX
     }
 
     /// Reads an item and counts it as scanned. Also returns the length of its value.
@@ -142,7 +142,8 @@ fn get(batch: &Batch, key: &[u8]) -> Result<Option<Item>, StoreError> {
 
 /// Visits the versions of a span until `visit` returns `false`. Keys that a bulk delete will remove count as deleted.
 fn scan(batch: &Batch, span: &Span, mut visit: impl FnMut(Stored) -> Result<bool, Failure>) -> Result<(), Failure> {
-    if span.start.len().max(span.end.len()) > keys::bound_bytes_max(batch.state.is_scaled_etcd()) {
+    let has_long_keys = !batch.state.legacy().limits_etcd_key_length();
+    if span.start.len().max(span.end.len()) > keys::bound_bytes_max(has_long_keys) {
         return Err(Rejection::TooLarge.into());
     }
     let mut result = Ok(true);
@@ -287,15 +288,14 @@ fn range(batch: &Batch, selection: &Selection, budget: &mut Budget) -> Result<St
     Ok(selector.map_or(StepResult::Deferred { changed: 0 }, |it| StepResult::Keys(it.finish())))
 }
 
-/// Returns whether the request has deleted a key that it is about to put. Rejects a second put, and below format level 5
-/// any second change.
+/// Returns whether the request has deleted a key that it is about to put. Rejects a second put.
 fn check_put(batch: &mut Batch, key: &Bytes, budget: &mut Budget) -> Result<bool, Failure> {
     let is_written = batch.written.contains(key);
     if !is_written && !batch.written.bulk.covers(key) {
         return Ok(false);
     }
     match get(batch, key)? {
-        None if !is_written || budget.is_scaled => Ok(is_written),
+        None if !is_written || !budget.legacy.rejects_second_change_of_etcd_key() => Ok(is_written),
         Some(item) if !is_written => {
             // The bulk delete will skip the key, so it is deleted now.
             budget.bulk_bytes = budget.bulk_bytes.saturating_sub(write::size(key, Some(&item.value)));
@@ -315,7 +315,7 @@ fn put(
 ) -> Result<Selected, Failure> {
     let is_deleted = check_put(batch, key, budget)?;
     let old = if previous || value.is_none() || lease.is_none() { get(batch, key)? } else { None };
-    let is_copy = value.is_none() && budget.is_scaled;
+    let is_copy = value.is_none() && !budget.legacy.holds_etcd_values_in_memory();
     let value = value.or(old.as_ref().map(|old| &old.value)).ok_or(Rejection::KeyNotFound)?;
     let lease = lease.or(old.as_ref().map(lease_of)).ok_or(Rejection::KeyNotFound)?;
     let expiry = (lease != 0).then(|| Box::new(Expiry { lease, ..Expiry::default() }));
@@ -338,7 +338,7 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -
         let (item, value_bytes) = stored.load(batch.base(), !is_returned)?;
         let bytes = item.key.len() + value_bytes;
         if item.mod_revision == batch.state.clock {
-            if !budget.is_scaled {
+            if budget.legacy.rejects_second_change_of_etcd_key() {
                 return Err(Rejection::DuplicateKey.into());
             }
             budget.transient_bytes += value_bytes;
@@ -353,14 +353,15 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -
             items_bytes += item_bytes(&item);
             deleted.items.push(item);
         }
-        if !budget.is_scaled && budget.result_bytes + items_bytes > OUTCOME_BYTES_MAX {
+        if budget.legacy.rejects_large_etcd_outcomes() && budget.result_bytes + items_bytes > OUTCOME_BYTES_MAX {
             return Err(Rejection::TooLarge.into());
         }
         deleted.count += 1;
         Ok(bytes as u64)
     };
+    let is_unlimited = !budget.legacy.limits_etcd_deletes();
     // The request's size limits the keys that it names, as it does for puts.
-    let is_named = budget.is_scaled && span.single_key().is_some();
+    let is_named = is_unlimited && span.single_key().is_some();
     let mut next = Some(span.start.clone());
     'keys: while let Some(start) = next.take() {
         let (mut found, mut found_bytes) = (Vec::new(), 0);
@@ -372,7 +373,7 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -
             Ok(next.is_none())
         })?;
         for stored in found {
-            if budget.is_scaled && !is_named && batch.written.is_large() {
+            if is_unlimited && !is_named && batch.written.is_large() {
                 let rest = Span { start: stored.key, end: span.end.clone() };
                 // A bulk delete skips the keys that the request has put.
                 let mut own = Vec::new();

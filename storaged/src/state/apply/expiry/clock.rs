@@ -1,7 +1,6 @@
 //! The expiry clock, and the deadlines that are measured on it.
 
 use crate::state::records::{Lease, StateRecord};
-use mareedb_ipc::wire::stable::command::{SCALE_LEVEL, WATCH_LEVEL};
 
 /// Grace period added to every TTL, for clients that count from the response rather than from their request.
 const GRACE_MS: u64 = 500;
@@ -18,8 +17,8 @@ const RECONNECT_MS_MAX: u64 = 60_000;
 /// Advances the expiry clock by the elapsed time in an entry's stamp. The clock stops between two leaders (ADR 20), and
 /// during a restore or a split.
 pub(in crate::state::apply) fn advance_clock(state: &mut StateRecord, elapsed_ms: u32) {
-    if state.level >= WATCH_LEVEL && !state.extension.is_restoring() && !state.partition.is_frozen() {
-        let step_ms_max = if state.is_scaled_etcd() { ETCD_STEP_MS_MAX } else { STEP_MS_MAX };
+    if !state.legacy().has_no_expiry_clock() && !state.extension.is_restoring() && !state.partition.is_frozen() {
+        let step_ms_max = if detects_interruptions(state) { ETCD_STEP_MS_MAX } else { STEP_MS_MAX };
         let clock_ms = &mut state.extension.clock_ms;
         *clock_ms = clock_ms.saturating_add(u64::from(elapsed_ms).min(step_ms_max));
         if u64::from(elapsed_ms) > step_ms_max {
@@ -28,9 +27,15 @@ pub(in crate::state::apply) fn advance_clock(state: &mut StateRecord, elapsed_ms
     }
 }
 
+fn detects_interruptions(state: &StateRecord) -> bool {
+    state.etcd.is_some() && !state.legacy().ignores_etcd_interruptions()
+}
+
 /// Records that etcd clients may have been unable to renew their leases until now.
 pub(in crate::state::apply) fn record_interruption(state: &mut StateRecord) {
-    if let Some(etcd) = state.etcd.as_mut().filter(|_| state.level >= SCALE_LEVEL) {
+    if detects_interruptions(state)
+        && let Some(etcd) = &mut state.etcd
+    {
         etcd.resumed_ms = state.extension.clock_ms;
     }
 }

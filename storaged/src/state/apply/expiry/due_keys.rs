@@ -9,7 +9,6 @@ use crate::state::keys::{self, Due};
 use crate::state::records::footprint::Footprint;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::stable::expiry::Expiry;
 use mareedb_planted::planted;
 
@@ -29,7 +28,7 @@ pub(in crate::state::apply) fn remove_due(batch: &mut Batch, at_ms: u64, target:
 /// Adds a key to the expiry or lease index. Must be called when a version with this expiry is written.
 pub(in crate::state::apply) fn attach(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
     let writes_another = expiry.on_expiry.as_ref().is_some_and(|put| put.key != key);
-    batch.state.partition.has_on_expiry |= writes_another && batch.state.level >= PARTITION_LEVEL;
+    batch.state.partition.has_on_expiry |= writes_another && !batch.state.legacy().ignores_expiry_puts_to_other_keys();
     expiry_targets::index(batch, key, expiry);
     match expiry.lease {
         0 => add_due(batch, expiry.due_ms, Due::Key(key)),

@@ -18,11 +18,10 @@ use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome};
 use mareedb_ipc::wire::stable::etcd::history_bytes;
 use mareedb_ipc::wire::stable::expiry::{Expiry, KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::shared_lease::Ending;
-use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_planted::planted;
 use std::ops::Bound;
 
-/// Maximum number of leases per group. From format level 5, the etcd group has no limit.
+/// Maximum number of leases per group. The etcd group has no limit.
 const LEASES_MAX: u64 = 1_000_000;
 /// The delay after which an etcd lease is checked again if there was no disk space to end it.
 const POSTPONE_MS: u64 = 30_000;
@@ -103,7 +102,8 @@ pub(crate) fn fill_lease_deadlines<'a>(
 }
 
 fn check_lease_limit(batch: &Batch) -> Result<(), Abort> {
-    if batch.state.extension.leases >= LEASES_MAX && !batch.state.is_scaled_etcd() {
+    let is_limited = batch.state.etcd.is_none() || batch.state.legacy().limits_etcd_lease_count();
+    if is_limited && batch.state.extension.leases >= LEASES_MAX {
         return Err(Abort::invalid(format!("there are {LEASES_MAX} leases, and no more can be: revoke some")));
     }
     Ok(())
@@ -200,7 +200,7 @@ pub(in crate::state::apply) fn add_lease(
     let due_ms = due_after(&batch.state, remaining_ms);
     let state = &batch.state;
     // The partitions of a restore adopt its leases without telling the first one.
-    let knows_adopters = state.level >= TICKET_LEVEL
+    let knows_adopters = !state.legacy().ignores_adopters()
         && state.etcd.is_none()
         && !(state.extension.is_restoring() && state.partition.range.is_some());
     // No earlier recovery can have lost one of this lease's adopters.
@@ -285,7 +285,7 @@ fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, St
     'keys: loop {
         let mut attached = batch.range(from, to.clone(), LEASE_KEYS_BATCH_SIZE)?;
         for (pair, _) in &attached {
-            if batch.state.is_scaled_etcd() && batch.written.is_large() {
+            if batch.state.etcd.is_some() && !batch.state.legacy().limits_etcd_deletes() && batch.written.is_large() {
                 bulk_delete::add_lease(batch, id, cause);
                 break 'keys;
             }
@@ -293,7 +293,10 @@ fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, St
                 keys::parse_leased(pair).ok_or_else(|| StoreError::Damaged("invalid key in the lease index".into()))?;
             let progress = expire_key(batch, key, (cause, ended_at), |expiry| expiry.lease == id)?;
             if progress != Progress::Done {
-                if ended_at.is_none() && batch.state.level >= TICKET_LEVEL && batch.state.etcd.is_none() {
+                if ended_at.is_none()
+                    && batch.state.etcd.is_none()
+                    && !batch.state.legacy().omits_end_revision_of_leases()
+                {
                     expiry_targets::track(batch, id)?;
                     lease.sharing = Some(Sharing::Ended(batch.state.clock));
                 }
@@ -366,7 +369,7 @@ fn check_again(batch: &mut Batch, id: u64, lease: Lease, check_ms: u64) -> Resul
 /// Returns whether an entry's earlier writes leave too few for the keys of a native lease and their puts. The lease then
 /// waits for the next entry, so that it is divided among revisions only if it is too large for one.
 fn is_crowded_out(batch: &Batch, id: u64) -> Result<bool, StoreError> {
-    if batch.state.level < TICKET_LEVEL || batch.state.etcd.is_some() || batch.written.is_empty() {
+    if batch.state.legacy().divides_leases_to_fill_entries() || batch.state.etcd.is_some() || batch.written.is_empty() {
         return Ok(false);
     }
     let (all, room, mut writes) = (keys::leased(id, b""), batch.written.remaining_keys(), 0);

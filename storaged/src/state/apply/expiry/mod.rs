@@ -51,7 +51,7 @@ pub(super) fn expire_due(
     let mut next_ms = now_ms.saturating_add(LOOK_AHEAD_MS);
     let to = Bound::Excluded(keys::due_from(next_ms));
     // ETCD-13: each etcd lease ends in a revision of its own.
-    let ends_one = batch.state.is_scaled_etcd();
+    let ends_one = batch.state.etcd.is_some() && !batch.state.legacy().ends_etcd_leases_together();
     planted!(LeasesShareRevision => let ends_one = false);
     let checks_max = if ends_one { ETCD_CHECKS_PER_ENTRY_MAX } else { CHECKS_PER_ENTRY_MAX };
     let pairs = batch.range(keys::due_from(state.due_ms), to, checks_max + 1)?;

@@ -15,7 +15,7 @@ use crate::state::records::holds::Wanted;
 use crate::state::records::{Version, VersionRef};
 use mareedb_config::bounds;
 use mareedb_ipc::wire::stable::command::{
-    Compare, CompareOp, CompareTarget, Item, Op, OpResult, Outcome, Txn, TxnResult, WATCH_LEVEL,
+    Compare, CompareOp, CompareTarget, Item, Op, OpResult, Outcome, Txn, TxnResult,
 };
 use mareedb_ipc::wire::stable::two_phase::TxnId;
 use mareedb_planted::planted;
@@ -80,7 +80,7 @@ pub(super) fn transact(
     if (needs_epoch && epoch != context.range.epoch) || !is_within || is_frozen {
         return Ok(Outcome::WrongEpoch { epoch: context.range.epoch });
     }
-    if batch.state.level < WATCH_LEVEL && (txn.needs_watch_level() || !batch.user.is_empty()) {
+    if batch.state.legacy().allows_only_basic_transactions() && (txn.needs_watch_level() || !batch.user.is_empty()) {
         return Ok(Outcome::Unsupported);
     }
     let is_adopting = |op: &Op| matches!(op, Op::AdoptLease { .. } | Op::ExpireLeases { .. });

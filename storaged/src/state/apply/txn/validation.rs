@@ -27,9 +27,10 @@ pub(crate) fn invalid_ttl(ttl_ms: u64) -> Option<String> {
     (!is_valid).then(|| format!("a TTL of {ttl_ms} ms, {TTL_MS_MIN} to {TTL_MS_MAX}"))
 }
 
-/// Like [`invalid_ttl`], but allows as much as etcd in its key space from format level 5.
+/// Like [`invalid_ttl`], but allows as much as etcd in its key space.
 pub(crate) fn invalid_etcd_ttl(state: &StateRecord, ttl_ms: u64) -> Option<String> {
-    let is_long = state.is_scaled_etcd() && (TTL_MS_MAX..=ETCD_TTL_MS_MAX).contains(&ttl_ms);
+    let has_long_ttls = state.etcd.is_some() && !state.legacy().limits_etcd_ttls();
+    let is_long = has_long_ttls && (TTL_MS_MAX..=ETCD_TTL_MS_MAX).contains(&ttl_ms);
     if is_long { None } else { invalid_ttl(ttl_ms) }
 }
 
@@ -57,9 +58,10 @@ pub(crate) fn invalid_sizes(key: usize, value: usize) -> Option<String> {
     invalid_sizes_within(KEY_BYTES_MAX, key, value)
 }
 
-/// Like [`invalid_sizes`], but allows long keys in the etcd key space from format level 5.
+/// Like [`invalid_sizes`], but allows long keys in the etcd key space.
 pub(crate) fn invalid_sizes_in(state: &StateRecord, key: usize, value: usize) -> Option<String> {
-    invalid_sizes_within(if state.is_scaled_etcd() { ETCD_KEY_BYTES_MAX } else { KEY_BYTES_MAX }, key, value)
+    let has_long_keys = state.etcd.is_some() && !state.legacy().limits_etcd_key_length();
+    invalid_sizes_within(if has_long_keys { ETCD_KEY_BYTES_MAX } else { KEY_BYTES_MAX }, key, value)
 }
 
 fn invalid_sizes_within(key_bytes_max: usize, key: usize, value: usize) -> Option<String> {

@@ -210,8 +210,8 @@ impl IncomingSnapshot {
 /// Returns an error if this version does not support the level, and so cannot interpret the other pairs.
 fn without_level(entries: &[(Bytes, Bytes)]) -> Result<&[(Bytes, Bytes)], StoreError> {
     match entries.split_first() {
-        Some(((key, level), rest)) if key == keys::LEVEL => {
-            records::check_level(records::read(level)?)?;
+        Some(((key, level), rest)) if key == keys::LEVEL_RECORD => {
+            records::check_level("the state", records::read(level)?)?;
             Ok(rest)
         }
         _ => Ok(entries),
@@ -277,9 +277,9 @@ impl Store {
         let read = self.quarantine_on_damage(replica, chunk(pairs, max_bytes as usize));
         let (pairs, next) = self.record_damage(read)?;
         let mut entries = Vec::with_capacity(pairs.len() + 1);
-        if cursor.is_empty() && snapshot.record.level > 0 {
+        if cursor.is_empty() && !snapshot.record.legacy().omits_level_from_snapshots() {
             let level = encode(&snapshot.record.level);
-            entries.push((Bytes::from_static(keys::LEVEL), level.into()));
+            entries.push((Bytes::from_static(keys::LEVEL_RECORD), level.into()));
         }
         entries.extend(pairs.into_iter().map(|(key, value)| (key.into(), value)));
         Ok(SnapshotChunk { entries, next: next.map(|key| snapshot.cursors.cursor(key)) })

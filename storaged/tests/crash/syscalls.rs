@@ -176,7 +176,7 @@ pub unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int
     // SAFETY: the caller guarantees that both paths are valid C strings.
     let call = unsafe { Call::Rename(path_of(from), path_of(to)) };
     // SAFETY: the caller's arguments are forwarded unchanged.
-    record_change(call, || unsafe { libc::syscall(libc::SYS_rename, from, to) })
+    record_change(call, || unsafe { libc::syscall(libc::SYS_renameat2, AT_FDCWD, from, AT_FDCWD, to, 0) })
 }
 
 /// # Safety
@@ -212,5 +212,5 @@ pub unsafe extern "C" fn mkdir(path: *const c_char, mode: c_uint) -> c_int {
     // SAFETY: the caller guarantees that `path` is a valid C string.
     let call = Call::MakeDir(unsafe { path_of(path) });
     // SAFETY: the caller's arguments are forwarded unchanged.
-    record_change(call, || unsafe { libc::syscall(libc::SYS_mkdir, path, mode) })
+    record_change(call, || unsafe { libc::syscall(libc::SYS_mkdirat, AT_FDCWD, path, mode) })
 }

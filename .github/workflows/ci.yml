@@ -14,7 +14,12 @@ concurrency:
 
 jobs:
   ci:
-    runs-on: ubuntu-24.04
+    strategy:
+      # A failure on one architecture does not predict the result on the other.
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     # Without caches, the job also builds the earlier releases.
     timeout-minutes: 120
     container:
@@ -23,7 +28,7 @@ jobs:
       # The tests use io_uring, network namespaces and loop devices, and keep files in /dev/shm.
       options: --privileged --init --shm-size 4g
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           # The earlier releases are built from the history.
           fetch-depth: 0
@@ -31,13 +36,13 @@ jobs:
       - name: Trust the checkout, which belongs to the runner's user
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - name: Cache the earlier releases
-        uses: actions/cache@v4
+        uses: actions/cache@v6
         with:
           path: target/released
           key: releases-${{ runner.arch }}-${{ hashFiles('tests/releases.txt') }}
           restore-keys: releases-${{ runner.arch }}-
       - name: Cache the built dependencies and tools
-        uses: actions/cache@v4
+        uses: actions/cache@v6
         with:
           path: |
             /usr/local/cargo/registry

@@ -155,7 +155,7 @@ pub fn disk_speed(machine: &Machine) -> Vec<Finding> {
 }
 
 /// Returns the finding for a directory that could not be inspected or written to.
-fn io_error_finding(check: &'static str, dir: &Path, error: &io::Error) -> Finding {
+pub fn io_error_finding(check: &'static str, dir: &Path, error: &io::Error) -> Finding {
     let message = format!("{}: {error}", dir.display());
     match error.kind() {
         // Even root can be denied access in a container or on a network file system.

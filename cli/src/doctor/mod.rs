@@ -2,6 +2,7 @@
 //!
 //! Every check has a timeout and reports when it cannot complete, because a hang often points to the problem.
 
+mod file_system;
 mod files;
 mod finding;
 mod machine;
@@ -48,8 +49,12 @@ pub async fn run(file: &Path, endpoints: &[String], security: &Security, format:
 pub async fn report(file: &Path, endpoints: &[String], security: &Security) -> Report {
     let (machine, mut findings) = Machine::inspect(file, security).await;
     // These checks depend on the configuration, so they are skipped if it is unusable.
-    let config_checks: [Check; 3] =
-        [("data directory", files::directory), ("disk space", files::space), ("disk speed", files::disk_speed)];
+    let config_checks: [Check; 4] = [
+        ("data directory", files::directory),
+        ("file system", file_system::check),
+        ("disk space", files::space),
+        ("disk speed", files::disk_speed),
+    ];
     let system_checks: [Check; 4] = [
         ("limits", system::limits),
         ("memory", system::memory),

@@ -114,6 +114,50 @@ fn doctor_accepts_windows_config_and_reports_port_in_use() {
     assert_eq!(left.len(), 1, "only the configuration file should remain: {left:?}");
 }
 
+/// Runs `doctor` with its data directory on a new file system, which the shell command `mount` mounts at `volume`.
+/// Returns `None` if this machine cannot mount it.
+fn doctor_on(mount: &str, format: &str) -> Option<Output> {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("maree-db.toml"), settings(&dir.path().join("volume/data"), free_port())).unwrap();
+    // The mount ends with its namespace, even if the test is killed.
+    let script = format!(r#"mkdir volume && ({mount}) >&2 && touch mounted && exec "$@""#);
+    let output = Command::new("unshare")
+        .args(["--mount", "sh", "-c", &script, "sh", env!("CARGO_BIN_EXE_maree-db-cli")])
+        .args(["--config", "maree-db.toml", "doctor", "-o", format])
+        .current_dir(dir.path())
+        .env_remove("MAREEDB_ENDPOINT")
+        .output();
+    output.ok().filter(|_| dir.path().join("mounted").exists())
+}
+
+#[test]
+fn doctor_names_the_file_system_of_the_data_directory() {
+    let image = |name: &str| format!("truncate -s 300M image && mkfs.{name} -q image && mount -o loop image volume");
+    let overlay = "mkdir layers && mount -t tmpfs layers layers && mkdir layers/a layers/b layers/c && \
+                   mount -t overlay -o lowerdir=layers/a,upperdir=layers/b,workdir=layers/c overlay volume";
+    for (name, mount, expected) in [
+        ("ext4", image("ext4"), "ok"),
+        ("xfs", image("xfs"), "ok"),
+        ("ext2", image("ext2"), "warn"),
+        ("btrfs", image("btrfs"), "warn"),
+        ("overlay", overlay.to_owned(), "warn"),
+        // The later of two mounts at one path counts.
+        ("tmpfs", image("ext4") + " && mount -t tmpfs data volume", "warn"),
+    ] {
+        let Some(output) = doctor_on(&mount, "json") else {
+            eprintln!("SKIPPED: mounting {name} requires root, its mkfs program and support in the kernel");
+            continue;
+        };
+        let [(level, message)] = &findings(&output, "file system")[..] else { panic!("{name}: {output:?}") };
+        assert!(level == expected && message.contains(&format!("/volume/data is on {name}")), "{level}: {message}");
+    }
+    let Some(output) = doctor_on("mount -t tmpfs data volume", "table") else { return };
+    let text = String::from_utf8_lossy(&output.stdout);
+    let expected = "is on tmpfs, but only ext4 and XFS are supported\n        The data is only in memory.";
+    assert!(text.contains(expected) && text.contains("Set server.data_dir to a directory on a local ext4"), "{text}");
+    assert_eq!(output.status.code(), Some(12));
+}
+
 #[test]
 fn doctor_reports_removed_node_despite_healthy_peers() {
     let dir = tempfile::tempdir().unwrap();

@@ -12,6 +12,7 @@ pub mod group;
 pub mod host;
 pub mod members;
 pub mod messages;
+pub mod migrate;
 pub mod partitions;
 pub mod raft;
 pub mod replica;

@@ -16,9 +16,11 @@ use crate::storage::log_link::LogLink;
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::peer::PeerOut;
+use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::command::Rules;
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
 use mareedb_ipc::wire::stable::log::{KeyRange, LogEntry, SnapshotMeta};
+use mareedb_ipc::wire::storage::HoldStatus;
 use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::{
     FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Vote, decode, encode,
@@ -110,9 +112,11 @@ pub(crate) fn mock_response(state: &ReplicaState, request: &StorageRequest) -> S
             let has_snapshot = persisted.last_applied.is_some();
             StorageResponse::MaybeSnapshot(has_snapshot.then(|| persisted.clone()))
         }
-        StorageRequest::Apply { upto, .. } => {
-            StorageResponse::Applied { applied: *upto, outcomes: Vec::new(), holds: Default::default() }
-        }
+        StorageRequest::Apply { upto, .. } => StorageResponse::Applied {
+            applied: *upto,
+            outcomes: Vec::new(),
+            holds: HoldStatus { level: LEVEL, ..HoldStatus::default() },
+        },
         _ => StorageResponse::Done,
     }
 }
@@ -180,7 +184,6 @@ impl Follower {
             etcd: None,
             is_initial_member: true,
             recovers: false,
-            level: 0,
             founder: false,
             generation: link.generation(),
             state: Some(state),

@@ -10,6 +10,7 @@ mod certificates;
 mod daemon;
 mod logging;
 mod manual;
+mod migration_notice;
 mod node;
 mod output;
 mod recover;

@@ -1,7 +1,7 @@
 //! The server's command line, as used by operators and systemd.
 
 use super::recover::{self, Format, Recover};
-use super::{audit_file, certificates, logging, settings, verify};
+use super::{audit_file, certificates, logging, migration_notice, settings, verify};
 use clap::Parser;
 use mareedb_config::Config;
 use mareedb_ipc::ExitCode;
@@ -62,6 +62,9 @@ fn check_machine(config: &Config, path: &Path) -> ExitCode {
         if let Err(failure) = check(config) {
             let _ = writeln!(std::io::stderr(), "{path}: warning: a node with the limits of this shell {failure}");
         }
+    }
+    if let Some(warning) = migration_notice::warning(config) {
+        let _ = writeln!(std::io::stderr(), "{path}: warning: {warning}");
     }
     let _ = writeln!(std::io::stdout(), "{path}: ok");
     ExitCode::Done

@@ -7,9 +7,11 @@
 
 use super::{ACCEPTED, Action, Bootstrap, IDENTITY, Message, Pending, REJECTED};
 use crate::members::{InitialCluster, Member, NodeInfo};
+use crate::migrate::cluster_too_old;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::{RandomId, encode};
+use mareedb_ipc::world::min_level;
 use mareedb_planted::planted;
 
 /// Maximum number of remembered rejections. A limit is needed because any node can send proposals.
@@ -46,6 +48,7 @@ impl Bootstrap {
 
     pub(super) fn form(&mut self, proposal: InitialCluster) -> Action {
         self.rejection = None;
+        self.level = self.level.max(min_level());
         self.identity.formed = Some(proposal);
         self.pending.insert(IDENTITY.into(), Pending::Formed);
         self.save_identity()
@@ -53,9 +56,14 @@ impl Bootstrap {
 
     /// Joins a cluster that has added this node, unless the node has accepted another cluster that can still form
     /// (FORM-1).
-    pub(super) fn join(&mut self, cluster: InitialCluster, level: u32) -> Vec<Action> {
+    pub(super) fn join(&mut self, cluster: InitialCluster, level: u32, now: u64) -> Vec<Action> {
         let is_last = |member: &Member| member.info.incarnation == self.me.incarnation;
         if !self.may_accept() || self.is_single_node || !cluster.members.last().is_some_and(is_last) {
+            return Vec::new();
+        }
+        // MIG-1: as a member, this node would migrate a cluster that can still be rolled back.
+        if level < min_level() {
+            self.set_rejection(cluster_too_old(level), now);
             return Vec::new();
         }
         tracing::info!(cluster = %cluster.cluster, "this node was added to a cluster");

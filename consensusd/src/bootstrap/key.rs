@@ -6,6 +6,7 @@ use ed25519_dalek::SigningKey;
 use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::{RandomId, WireError, decode, decode_first, encode};
+use mareedb_ipc::world::min_level;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -74,6 +75,12 @@ impl Bootstrap {
             Some(Pending::Level { before }) => self.level.min(*before),
             _ => self.level,
         }
+    }
+
+    /// Whether an earlier release has left the data of a cluster below the minimum level, and its migration has not
+    /// started durably yet.
+    pub fn awaits_migration(&self) -> bool {
+        self.identity.formed.is_some() && self.saved_level() < min_level()
     }
 
     /// MEM-6: saves the cluster's format level if the data directory records a lower one.

@@ -61,24 +61,17 @@ pub enum Message {
     Formed(InitialCluster),
     /// The receiver cannot participate, for the given reason.
     Refuse(Reason),
-    /// The sender will never accept this cluster, so it cannot form. Since release 0.2.
+    /// The sender will never accept this cluster, so it cannot form.
     Rejected(RandomId),
-    /// The receiver was added to the sender's cluster. Since release 0.2.
+    /// The receiver was added to the sender's cluster.
     Join {
         /// The members, with the receiver last.
         cluster: InitialCluster,
         /// The cluster's format level.
         level: u32,
     },
-    /// The receiver was removed from this cluster. Since release 0.2.
+    /// The receiver was removed from this cluster.
     Removed(RandomId),
-}
-
-impl Message {
-    /// Whether releases before 0.2 understand this message.
-    pub fn is_legacy(&self) -> bool {
-        !matches!(self, Message::Rejected(_) | Message::Join { .. } | Message::Removed(_))
-    }
 }
 
 /// An action for the caller to execute. Actions must be executed in order.
@@ -440,7 +433,9 @@ impl Bootstrap {
         }
         // The log preserves write order, so a node that has accepted a cluster also has its mode and key on disk.
         actions.extend(self.mode_record.take().map(Action::Save));
-        actions.extend(self.save_key());
+        if !self.awaits_migration() {
+            actions.extend(self.save_key());
+        }
         match self.pending.get(IDENTITY) {
             Some(Pending::Unwritten) => {
                 self.pending.insert(IDENTITY.into(), Pending::Identity);
@@ -510,7 +505,7 @@ impl Bootstrap {
             }
             // BFT mode does not trust a single node. See [`Bootstrap::join_bft`].
             Message::Join { .. } if self.is_bft => Vec::new(),
-            Message::Join { cluster, level } => self.join(cluster, level),
+            Message::Join { cluster, level } => self.join(cluster, level, now),
             // Handled by the host, which knows whether the sender is a member.
             Message::Removed(_) => Vec::new(),
             Message::Refuse(reason) => {

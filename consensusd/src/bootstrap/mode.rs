@@ -105,7 +105,7 @@ impl Bootstrap {
     }
 
     /// Joins a cluster in BFT mode, after more nodes have vouched for it than can be Byzantine.
-    pub fn join_bft(&mut self, cluster: InitialCluster, level: u32) -> Option<Action> {
-        self.join(cluster, level).pop()
+    pub fn join_bft(&mut self, cluster: InitialCluster, level: u32, now: u64) -> Option<Action> {
+        self.join(cluster, level, now).pop()
     }
 }

@@ -7,6 +7,7 @@ use super::timer::{PING_MS, Schedule};
 use crate::gateway_replies::Call;
 use crate::members::requests::NewNode;
 use crate::members::{Metadata, NodeState};
+use crate::migrate::peer_too_old;
 use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::stable::members::{MembersAction, MembersError, MembersErrorKind, MembersReply, MembersRequest};
 use mareedb_planted::planted;
@@ -163,6 +164,10 @@ impl PendingRequest {
             let remedy = "Correct its server.advertise_addr, and restart it.";
             return Err(MembersError::new(MembersErrorKind::Precondition, message, remedy));
         }
+        if !cluster.accepts(&hello) {
+            let message = peer_too_old(&hello).message;
+            return Err(MembersError::new(MembersErrorKind::Precondition, message, "Then add it again."));
+        }
         let node = &hello.identity;
         let state = metadata.by_incarnation(node.incarnation).map(|(_, record)| record.state);
         // MEM-10: after a member's directory is emptied, the hello of its previous run remains until the connection
@@ -175,7 +180,7 @@ impl PendingRequest {
         }
         let report = reached.filter(|peer| peer.reported_at >= since).and_then(|peer| peer.report.clone());
         let is_new = node.cluster.is_none() && state.is_none();
-        if report.is_none() && is_new && hello.has_release(0, 2) {
+        if report.is_none() && is_new {
             let message = format!("the node at {addr} has not reported its state: it cannot reach this node");
             let remedy = "Check the network and firewall rules in both directions.";
             return Err(MembersError::new(MembersErrorKind::Precondition, message, remedy));

@@ -20,6 +20,7 @@ use mareedb_ipc::wire::gateway::{FromConsensus, Target};
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, RandomId, ReplicaId};
+use mareedb_ipc::world::min_level;
 use std::collections::BTreeMap;
 
 /// Maximum interval between sends of the full view.
@@ -159,10 +160,7 @@ pub(super) fn ping(io: &Io, cluster: &mut Cluster, health: &Health, groups: Opti
     let limits = Frame::Limits { leadership: accepts_leadership, command_bytes: io.rpc.command_limit().own() as u64 };
     let report = cluster.report().map(|report| Frame::Report(report.encode()));
     for addr in cluster.member_addrs() {
-        let hello = cluster.peers.get(&addr).and_then(|peer| peer.hello.as_ref());
-        if let Some(report) = &report
-            && hello.is_some_and(|hello| hello.has_release(0, 2))
-        {
+        if let Some(report) = &report {
             io.rpc.send(&addr, report);
         }
         io.rpc.send(&addr, &ping);
@@ -182,6 +180,14 @@ fn leadership(groups: &Groups) -> Vec<GroupLeadership> {
             (replica.group(), known.state, leader, term)
         })
         .collect()
+}
+
+/// Whether all replicas run and the cluster has its format level. The chains start when that is raised.
+fn are_serving(cluster: &Cluster, groups: &Groups, tamperlock: &TamperLock) -> bool {
+    let has_started = |group| tamperlock.has_chain(group) || tamperlock.quarantine(group).is_some() || min_level() == 0;
+    groups.are_complete()
+        && cluster.metadata().is_none_or(|metadata| metadata.cluster.level >= min_level())
+        && groups.common().all(|replica| has_started(replica.group()))
 }
 
 /// Builds the view for gatewayd, and records whether it shows a leader.
@@ -213,11 +219,15 @@ pub(super) fn build_view(
         waiting: cluster.waiting_nodes(),
         moved: cluster.moved_members(meta, now),
         members: cluster.members(),
-        rejection: cluster.rejection().or(rejected.as_ref()).or(isolation_reason.as_ref()),
+        rejection: cluster
+            .rejection()
+            .or(rejected.as_ref())
+            .or(cluster.migration_reason())
+            .or(isolation_reason.as_ref()),
         replicas: raft.map_or(&BTreeMap::new(), |raft| raft.groups().by_id()),
         leaders: raft.map_or(&Leaders::default(), RaftMode::leaders),
         peers: &cluster.peers,
-        ready: raft.is_some_and(|raft| raft.groups().are_complete()) && !tamperlock.awaits_first_leaf(cluster),
+        ready: raft.is_some_and(|raft| are_serving(cluster, raft.groups(), tamperlock)),
         quarantine: tamperlock.any_quarantine().map(|it| it.cause.to_string()),
         quarantined: tamperlock.quarantined(),
         round_trips: health.clocks.round_trips(),
@@ -237,7 +247,7 @@ pub(super) fn build_view(
         // Keep the meta group so that members can still be added.
         view.groups.retain(|group| group.id.is_meta());
     }
-    if cluster.recovered_without().is_some() || cluster.is_removed() {
+    if cluster.recovered_without().is_some() || cluster.is_removed() || cluster.awaits_migration() {
         view.ready = false;
         view.bft = None;
         view.groups.clear();

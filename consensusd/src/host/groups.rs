@@ -323,18 +323,14 @@ impl Groups {
         all.reduce(|all, more| &all & &more).unwrap_or_default()
     }
 
-    /// Returns the desired voters. Until all nodes run release 0.2, only permanently lost nodes lose their votes.
+    /// Returns the desired voters.
     pub(super) fn desired_voters(&self, metadata: &Metadata, observed: &Observations, me: NodeId) -> BTreeSet<NodeId> {
         let meta = self.get(META_GROUP).map(|meta| meta.raft().members());
         let meta = meta.map(|members| members.to_membership()).unwrap_or_default();
         let last = meta.voters.last().into_iter().flatten();
         let nodes = last.filter_map(|replica| meta.locations.get(replica));
         let current: BTreeSet<NodeId> = nodes.map(|location| location.node).collect();
-        if metadata.cluster.level > 0 {
-            return voters::desired(&current, me, metadata, observed);
-        }
-        let is_lost = |id: &NodeId| metadata.nodes.get(id).is_some_and(|record| record.is_lost);
-        current.into_iter().filter(|id| !is_lost(id)).collect()
+        voters::desired(&current, me, metadata, observed)
     }
 }
 

@@ -42,6 +42,21 @@ pub(super) enum Drain {
 }
 
 impl Io {
+    /// Marks the end of a step of the migration. A test can stop the main loop there with a file that names the step.
+    #[cfg_attr(not(feature = "faults"), allow(unused_variables, reason = "only a build for tests reads the file"))]
+    pub(super) fn migration_step(&self, step: &str) {
+        #[cfg(feature = "faults")]
+        if !mareedb_ipc::world::is_simulated()
+            && let file = std::path::Path::new(&self.config.server.data_dir).join("stop-migration-after")
+            && std::fs::read_to_string(file).is_ok_and(|wanted| wanted == step)
+        {
+            tracing::warn!(step, "stopped after a step of the migration");
+            loop {
+                std::thread::park();
+            }
+        }
+    }
+
     pub(super) fn shard(&self, number: u16) -> &Shard {
         &self.shards[usize::from(number)]
     }

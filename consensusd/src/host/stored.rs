@@ -70,9 +70,9 @@ impl StoredState {
         self.map.get(group)
     }
 
-    /// Chooses a shard for a group's replica unless it has one. `level` is the format level saved on this node.
-    pub(super) fn assign_shard(&mut self, group: GroupId, level: u32) {
-        self.map.assign(group, level);
+    /// Chooses a shard for a group's replica unless it has one.
+    pub(super) fn assign_shard(&mut self, group: GroupId) {
+        self.map.assign(group);
     }
 
     /// Lets the group's next replica use any shard. Call this once storaged has dropped the previous one.

@@ -34,7 +34,7 @@ pub struct Observation {
     pub unavailable_ms: u64,
     /// The identity that the node presents, if it is reachable at its advertised address.
     pub identity: Option<NodeIdentity>,
-    /// The node's last report. Release 0.1 nodes send none.
+    /// The node's last report.
     pub report: Option<NodeReport>,
     /// Whether the node's disk completes writes.
     pub can_write: bool,

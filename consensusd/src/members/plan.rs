@@ -116,7 +116,6 @@ pub fn nodes_without_saved_level<'a>(
 pub fn next_level(metadata: &Metadata, observed: &Observations) -> u32 {
     let first_level = |(id, _): (&NodeId, &MemberRecord)| {
         let report = observed.get(id).and_then(|observed| observed.report.as_ref());
-        planted!(LevelAssumed if report.is_none() => return LEVEL);
         report.map_or(0, |report| report.first_level)
     };
     let known = metadata.current_nodes().map(first_level).min().unwrap_or(0);
@@ -234,7 +233,7 @@ mod tests {
             let report = Some(report(1, 1));
             observed.insert(NodeId(id), Observation { report, ..healthy_node() });
             let level = next(&metadata, &observed).map_or(0, |metadata| metadata.cluster.level);
-            assert_eq!(level, expected, "{id}");
+            assert_eq!(level, expected, "MEM-6: {id} nodes have saved it");
         }
     }
 

@@ -7,7 +7,6 @@
 use super::steps;
 use crate::members::{EtcdRecord, Metadata, PartitionRecord, ReplicaAssignment, Role};
 use crate::messages::partition_report::{EtcdLimits, EtcdSettings};
-use mareedb_ipc::wire::stable::command::ETCD_LEVEL;
 use mareedb_ipc::wire::{ETCD_GROUP, NodeId, ReplicaId};
 use std::collections::BTreeMap;
 
@@ -27,7 +26,7 @@ pub fn next(
     let urls: BTreeMap<_, _> = metadata.current_nodes().filter_map(|(id, _)| Some((*id, url_of(id)?))).collect();
     let configured: Vec<EtcdLimits> = urls.keys().filter_map(|node| Some((*reported.get(node)?)?.limits)).collect();
     let Some(before) = &metadata.etcd else {
-        let limits = *configured.first().filter(|_| metadata.cluster.level >= ETCD_LEVEL)?;
+        let limits = *configured.first()?;
         return Some(create(metadata, placement()?, limits, urls));
     };
     let is_agreed = |limits: &&EtcdLimits| configured.iter().filter(|other| other == limits).count() == urls.len();
@@ -95,13 +94,11 @@ mod tests {
     }
 
     #[test]
-    fn creation_requires_a_serving_member_and_the_format_level() {
-        let mut metadata = metadata_of(3);
+    fn creation_requires_a_serving_member() {
+        let metadata = metadata_of(3);
         assert_eq!(plan(&metadata, &[(1, None), (4, Some(5))]), None, "node 4 is not a member");
         assert!(created().partitions[&ETCD_GROUP].is_pending);
         assert_eq!(created().cluster, metadata.cluster, "no id is allocated");
-        metadata.cluster.level = ETCD_LEVEL - 1;
-        assert_eq!(plan(&metadata, &[(1, Some(5))]), None);
     }
 
     #[test]

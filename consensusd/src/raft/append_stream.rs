@@ -30,10 +30,6 @@ const COMMIT_HOLD: Duration = Duration::from_millis(5);
 /// the bandwidth-delay product of any link.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 
-/// The response timeout for receivers older than release 0.2, which do not support `Progress`, as a multiple of the
-/// contact timeout.
-const LEGACY_TIMEOUT_FACTOR: u32 = 6;
-
 /// How long the receiver's consensusd may send no frames before the stream is closed, as a multiple of the contact
 /// timeout. The log then no longer has to retain the entries that the receiver is missing.
 pub(super) const SILENCE_TIMEOUT_FACTOR: u32 = 4;
@@ -130,7 +126,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
                 }
                 continue;
             }
-            let deadline = self.quiet_since + self.response_timeout();
+            let deadline = self.quiet_since + self.contact.timeout();
             let held_until = self.held.as_ref().map_or(deadline, |(_, until)| *until);
             tokio::select! {
                 biased;
@@ -154,9 +150,6 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
                 }
                 () = rt::sleep_until(deadline), if !self.in_flight.is_empty() => {
                     planted!(ImpatientAppends => return Some(Err(stream_error("timed out waiting for a response"))));
-                    if !self.call.is_numbered() {
-                        return Some(Err(stream_error("timed out waiting for a response")));
-                    }
                     if let Err(error) = self.request_progress() {
                         return Some(Err(from_rpc_error(error)));
                     }
@@ -168,12 +161,6 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
     fn has_capacity(&self) -> bool {
         self.in_flight.len() < IN_FLIGHT_MAX
             && self.in_flight.iter().map(|(bytes, _)| bytes).sum::<usize>() < IN_FLIGHT_BYTES_MAX
-    }
-
-    fn response_timeout(&self) -> Duration {
-        let timeout = self.contact.timeout();
-        planted!(ImpatientAppends => return timeout);
-        if self.call.is_numbered() { timeout } else { timeout * LEGACY_TIMEOUT_FACTOR }
     }
 
     /// Handles a response. Returns `None` if it contains no new result for openraft.
@@ -205,10 +192,6 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
                 // Responses are cumulative, so this one also covers earlier requests whose responses were lost.
                 let acknowledged = usize::try_from(sequence - first_in_flight).unwrap_or(usize::MAX);
                 (result, self.in_flight.drain(..=acknowledged).next_back())
-            }
-            Some(Ok(Response::Stream(result))) => {
-                self.contact.stream_responded(self.call.receiver());
-                (result, self.in_flight.pop_front())
             }
             Some(Ok(other)) => return Some(unexpected(&other)),
         };
@@ -343,9 +326,11 @@ mod tests {
         let catching_up = CatchingUp::default();
         let no_requests = futures::stream::pending().boxed();
         let (mut stream, id) = open(&rpc, route, no_requests, &catching_up);
+        stream.sent = 2;
+        stream.in_flight.extend([(0, rt::now()); 2]);
         catching_up.give_up_below(5);
-        for index in [5, 6] {
-            rpc.response_received(route.reversed(), id, Response::Stream(matched(index)));
+        for (sequence, index) in [(0, 5), (1, 6)] {
+            rpc.response_received(route.reversed(), id, Response::Numbered { sequence, result: matched(index) });
             let item = stream.next().await;
             assert!(matches!(item, Some(Ok(Ok(Some(at)))) if at.index == index));
         }

@@ -22,7 +22,7 @@ pub struct IncomingStream {
     /// The sequence number of the next expected request.
     next: u64,
     requests: mpsc::Sender<Append>,
-    /// The last response that was sent, if responses are numbered.
+    /// The last response that was sent.
     last: Arc<Mutex<Option<Response>>>,
 }
 
@@ -52,13 +52,11 @@ impl InFlight {
 }
 
 impl IncomingStream {
-    /// Opens a stream to the group. `respond` is called once per request, in order. `numbered` indicates that the
-    /// sender supports numbered responses.
+    /// Opens a stream to the group. `respond` is called once per request, in order.
     pub fn open(
         stream: u64,
         raft: &Raft,
         link: &Arc<LogLink>,
-        numbered: bool,
         respond: impl Fn(Response) + Send + 'static,
     ) -> IncomingStream {
         let (open, incoming) = IncomingStream::with_queue(stream);
@@ -89,14 +87,11 @@ impl IncomingStream {
                 in_flight.sizes.lock().pop_front();
                 in_flight.completed.notify_waiters();
                 let response = match result {
-                    Ok(result) if numbered => Response::Numbered { sequence, result },
-                    Ok(result) => Response::Stream(result),
+                    Ok(result) => Response::Numbered { sequence, result },
                     Err(reason) => Response::Rejected(reason),
                 };
                 sequence += 1;
-                if numbered {
-                    *last.lock() = Some(response.clone());
-                }
+                *last.lock() = Some(response.clone());
                 respond(response);
             }
         });

@@ -71,8 +71,7 @@ impl Replica {
         }
         match request {
             Request::Stream { stream, sequence, request } => {
-                let numbered = from.has_release(0, 2);
-                self.handle_stream_append(addr, route, stream, sequence, request, numbered);
+                self.handle_stream_append(addr, route, stream, sequence, request);
             }
             Request::Progress { stream, sent } => {
                 let response = self.handle_progress(route.from, stream, sent);
@@ -298,15 +297,7 @@ impl Replica {
     }
 
     /// Handles a streamed append. Sequence number 0 opens a new stream.
-    fn handle_stream_append(
-        &self,
-        addr: &str,
-        route: Route,
-        stream: u64,
-        sequence: u64,
-        request: AppendRequest,
-        numbered: bool,
-    ) {
+    fn handle_stream_append(&self, addr: &str, route: Route, stream: u64, sequence: u64, request: AppendRequest) {
         let mut streams = self.0.streams.lock();
         let known = streams.get(&route.from).map(IncomingStream::id);
         if sequence == 0 && known != Some(stream) {
@@ -314,7 +305,7 @@ impl Replica {
             let replica = self.clone();
             let addr = addr.to_owned();
             let respond = move |response| replica.respond(&addr, route, stream, response);
-            let incoming = IncomingStream::open(stream, &self.0.raft, &self.0.link, numbered, respond);
+            let incoming = IncomingStream::open(stream, &self.0.raft, &self.0.link, respond);
             streams.insert(route.from, incoming);
         }
         let accepted = streams
@@ -383,7 +374,7 @@ mod tests {
         let (replica, permits) = (&follower.replica, &follower.replica.0.request_permits);
         let from = sender();
         let route = Route { from, ..replica.route() };
-        let peer = testing::hello("10.0.0.1:7001", "0.2.0");
+        let peer = testing::hello("10.0.0.1:7001", "0.4.0");
         for call in 0..2 * WAITING_MAX as u64 {
             let campaign = VoteRequest::campaign(END.term, from, None);
             replica.on_request(&peer, "a", route, call, Request::PreVote(campaign));

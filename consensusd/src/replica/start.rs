@@ -14,7 +14,7 @@ use crate::storage::empty_replica;
 use crate::storage::log_link::LogLink;
 use crate::storage::session::StorageSession;
 use mareedb_config::Config;
-use mareedb_ipc::wire::stable::command::{Command, PARTITION_LEVEL, Stamp, encode_command};
+use mareedb_ipc::wire::stable::command::{Command, Stamp, encode_command};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::storage::{ReplicaState, StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::{
@@ -48,8 +48,6 @@ pub struct Start {
     pub recovers: bool,
     /// The recovery of this group alone, if this replica is its survivor.
     pub takeover: Option<Takeover>,
-    /// The cluster's format level, as saved on this node.
-    pub level: u32,
     /// Whether this node campaigns immediately in a new group. The other nodes leave the first election to it.
     pub founder: bool,
     /// The state that storaged recovered, or `None` if the replica must be created.
@@ -178,12 +176,10 @@ async fn force_single_voter(
     let own = initial_locations(&start.formed, start.group).into_values().filter(|location| location.node == start.me);
     let own = own.map(|location| (state.replica, location)).collect();
     let members = takeover.map_or_else(|| Membership::from_voters(own), |takeover| takeover.members.clone());
-    let mut bodies = vec![EntryBody::Membership(encode(&members).into())];
-    if start.level >= PARTITION_LEVEL {
-        // LEASE-5: revisions that are ahead of the wall clock increase by one, so the lost nodes may already have
-        // issued the next ones.
-        bodies.push(skip_lost_revisions(takeover.map_or(Revision(0), |takeover| takeover.revision)));
-    }
+    // LEASE-5: revisions that are ahead of the wall clock increase by one, so the lost nodes may already have issued
+    // the next ones.
+    let skip = skip_lost_revisions(takeover.map_or(Revision(0), |takeover| takeover.revision));
+    let bodies = [EntryBody::Membership(encode(&members).into()), skip];
     let position = LogPosition { term, index: last.index + bodies.len() as u64 };
     let entries = (last.index + 1..)
         .zip(bodies)

@@ -41,7 +41,7 @@ impl PeerRpc {
         let frame = Bytes::from(encode(frame));
         let hash = sha256(&[&frame]);
         let mut is_first = true;
-        for (node, addr) in to {
+        for (node, addr) in to.filter(|(_, addr)| !self.is_excluded(addr)) {
             let Some(mac) = self.link_keys.lock().as_ref().and_then(|keys| keys.mac(node, &hash)) else {
                 continue;
             };

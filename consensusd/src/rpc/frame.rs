@@ -67,7 +67,7 @@ pub enum Frame {
         /// The size in bytes of the largest command that fits the sender's rings.
         command_bytes: u64,
     },
-    /// An encoded [`crate::messages::node_report::NodeReport`], sent with each ping. Added in release 0.2.
+    /// An encoded [`crate::messages::node_report::NodeReport`], sent with each ping.
     Report(Bytes),
     /// An encoded [`crate::messages::tamperlock::ChainReport`], sent once per second for each group. Added in format
     /// level 2.
@@ -87,9 +87,9 @@ pub enum Frame {
     },
     /// A message from a validator.
     Bft(Message),
-    /// An encoded [`crate::messages::partition_report::PartitionReports`]. Added in format level 4.
+    /// An encoded [`crate::messages::partition_report::PartitionReports`].
     PartitionReports(Bytes),
-    /// Tells a partition's leader that the coordinator of a transaction is alive (ADR 70). Added in format level 5.
+    /// Tells a partition's leader that the coordinator of a transaction is alive (ADR 70).
     KeepHold {
         /// The partition.
         group: GroupId,
@@ -187,7 +187,7 @@ pub enum Request {
         /// The number of requests sent on the stream.
         sent: u64,
     },
-    /// A request about the group's chain. Added in format level 2.
+    /// A request about the group's chain.
     Chain(ChainRequest),
     /// Requests that a validator attest a read.
     Attest(attest::AttestRequest),
@@ -201,7 +201,7 @@ pub enum Request {
         /// latest configuration.
         to: Option<Membership>,
     },
-    /// Requests a ticket from the meta group's leader (ADR 55). Added in format level 5.
+    /// Requests a ticket from the meta group's leader (ADR 55).
     Ticket {
         /// What the ticket must exceed, and the partitions that will use it.
         request: TicketRequest,
@@ -216,7 +216,7 @@ pub enum Request {
 pub enum Response {
     /// The response to `Append`.
     Append(AppendResponse),
-    /// The response to `Stream` if either node runs release 0.1.
+    /// Unused. It keeps the numbers of the later variants.
     Stream(AppendResult),
     /// The response to `Vote`, `PreVote` and `FastVote`.
     Vote(VoteResponse),
@@ -239,7 +239,7 @@ pub enum Response {
         /// The name of the responder's node.
         name: String,
     },
-    /// The response to `Stream` since release 0.2. The latest one is resent in response to `Progress`.
+    /// The response to `Stream`. The latest one is resent in response to `Progress`.
     Numbered {
         /// The sequence number of the append within the stream.
         sequence: u64,

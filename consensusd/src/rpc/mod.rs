@@ -23,7 +23,6 @@ use command_limit::CommandLimit;
 use down_nodes::DownNodes;
 use frame::{Frame, IN_FLIGHT_MAX, Request, Response, Route};
 use mareedb_ipc::wire::peer::{PeerChannel, PeerOut};
-use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::{Encoded, RandomId, ReplicaId};
 use mareedb_ipc::{Outbox, PushError};
 use parking_lot::Mutex;
@@ -89,6 +88,8 @@ pub struct PeerRpc {
     distance: Mutex<Distance>,
     peer: Arc<Outbox>,
     bulk: Arc<Outbox>,
+    /// The addresses of the nodes whose release is too old (MIG-2).
+    excluded: Mutex<BTreeSet<String>>,
     inner: Mutex<Inner>,
     addresses: Addresses,
     down_nodes: DownNodes,
@@ -107,8 +108,6 @@ struct Inner {
     snapshot_permits: BTreeMap<String, Arc<Semaphore>>,
     /// Addresses whose bulk connection is down, each with the earliest time at which it could have connected.
     bulk_down: BTreeMap<String, Instant>,
-    /// Addresses of nodes that send numbered stream responses (release 0.2 and later).
-    numbering: BTreeSet<String>,
     /// When the last frame arrived from each address or, if none has, when the first stream to it was opened.
     received: BTreeMap<String, Instant>,
 }
@@ -178,6 +177,7 @@ impl PeerRpc {
             down_nodes: DownNodes::default(),
             command_limit,
             link_keys: Mutex::default(),
+            excluded: Mutex::default(),
             inner: Mutex::new(Inner {
                 // Start far from the previous run's call numbers, and far from overflow.
                 last_call: u64::try_from(RandomId::generate().0 >> 65).expect("a 63-bit value fits in u64"),
@@ -186,7 +186,6 @@ impl PeerRpc {
                 runs: BTreeMap::new(),
                 bulk_down: BTreeMap::new(),
                 snapshot_permits: BTreeMap::new(),
-                numbering: BTreeSet::new(),
                 received: BTreeMap::new(),
             }),
         })
@@ -202,6 +201,15 @@ impl PeerRpc {
         let _ = self.push(channel, addr, frame);
     }
 
+    /// Replaces the addresses to which nothing is sent.
+    pub fn set_excluded(&self, addrs: BTreeSet<String>) {
+        *self.excluded.lock() = addrs;
+    }
+
+    fn is_excluded(&self, addr: &str) -> bool {
+        self.excluded.lock().contains(addr)
+    }
+
     fn outbox(&self, channel: PeerChannel) -> &Outbox {
         match channel {
             PeerChannel::Peer => &self.peer,
@@ -210,6 +218,9 @@ impl PeerRpc {
     }
 
     fn push(&self, channel: PeerChannel, addr: &str, frame: &Frame) -> Result<(), RpcError> {
+        if self.is_excluded(addr) {
+            return Err(RpcError::Disconnected(addr.to_owned()));
+        }
         if !matches!(frame, Frame::BftBootstrap(_) | Frame::Founding(_))
             && self.link_keys.lock().is_some()
             && let Some(node) = self.addresses.node_at(addr)
@@ -301,7 +312,7 @@ impl PeerRpc {
     /// Opens a streaming call. The stream is closed if too many responses are queued.
     ///
     /// Requests use the bulk channel so that they do not delay heartbeats. They fall back to the peer channel if there
-    /// is no bulk connection or the peer is older than release 0.2.
+    /// is no bulk connection.
     ///
     /// # Errors
     /// Returns an error if the peer is not connected or its consensusd has sent nothing for longer than `silence`.
@@ -313,17 +324,16 @@ impl PeerRpc {
     ) -> Result<(StreamCall, mpsc::Receiver<Result<Response, RpcError>>), RpcError> {
         let (reply, responses) = mpsc::channel(RESPONSES_MAX);
         // The call is added under the same lock, so that a change of the channel on another thread closes it.
-        let (call, is_numbered, channel) = {
+        let (call, channel) = {
             let mut inner = self.inner.lock();
             if inner.is_silent(addr, silence) {
                 return Err(RpcError::Silent(addr.to_owned()));
             }
             inner.received.entry(addr.to_owned()).or_insert_with(rt::now);
-            let is_numbered = inner.numbering.contains(addr);
-            let channel = if is_numbered { inner.bulk_channel(addr) } else { PeerChannel::Peer };
-            (inner.add_call(channel, addr, route, Reply::Stream(reply))?, is_numbered, channel)
+            let channel = inner.bulk_channel(addr);
+            (inner.add_call(channel, addr, route, Reply::Stream(reply))?, channel)
         };
-        let stream = StreamCall { rpc: self.clone(), addr: addr.to_owned(), route, call, is_numbered, channel };
+        let stream = StreamCall { rpc: self.clone(), addr: addr.to_owned(), route, call, channel };
         Ok((stream, responses))
     }
 
@@ -363,18 +373,12 @@ impl PeerRpc {
         }
     }
 
-    /// Records that the peer connection to `addr` is up. `peer` is the hello received from that address.
-    pub fn peer_up(&self, addr: &str, peer: &PeerHello) {
+    /// Records that the peer connection to `addr` is up.
+    pub fn peer_up(&self, addr: &str) {
         let mut inner = self.inner.lock();
         inner.down.remove(addr);
         if let Some(since) = inner.bulk_down.get_mut(addr) {
             *since = rt::now();
-        }
-        if !peer.has_release(0, 2) {
-            inner.numbering.remove(addr);
-        } else if inner.numbering.len() < PEERS_MAX && inner.numbering.insert(addr.to_owned()) {
-            drop(inner);
-            self.close_streams_on_peer_channel(addr);
         }
     }
 
@@ -408,7 +412,7 @@ impl PeerRpc {
     /// Records that the bulk connection to `addr` is up.
     pub fn bulk_up(&self, addr: &str) {
         let mut inner = self.inner.lock();
-        if inner.bulk_down.remove(addr).is_some() && inner.numbering.contains(addr) {
+        if inner.bulk_down.remove(addr).is_some() {
             drop(inner);
             self.close_streams_on_peer_channel(addr);
         }
@@ -448,7 +452,6 @@ impl PeerRpc {
         let mut inner = self.inner.lock();
         inner.down.retain(|addr| targets.contains(addr));
         inner.bulk_down.retain(|addr, _| targets.contains(addr));
-        inner.numbering.retain(|addr| targets.contains(addr));
         inner.runs.retain(|addr, _| targets.contains(addr));
         inner.snapshot_permits.retain(|addr, _| targets.contains(addr));
         inner.received.retain(|addr, _| targets.contains(addr));
@@ -499,7 +502,6 @@ pub struct StreamCall {
     addr: String,
     route: Route,
     call: u64,
-    is_numbered: bool,
     channel: PeerChannel,
 }
 impl StreamCall {
@@ -514,10 +516,6 @@ impl StreamCall {
     /// Returns whether the receiver's consensusd has sent no frame of any kind for longer than `limit`.
     pub fn is_silent(&self, limit: Duration) -> bool {
         self.rpc.inner.lock().is_silent(&self.addr, limit)
-    }
-    /// Returns whether responses are numbered, in which case the last one can be requested again.
-    pub fn is_numbered(&self) -> bool {
-        self.is_numbered
     }
     /// Sends the next request.
     ///

@@ -148,6 +148,10 @@ impl Peers {
             Some((addr.as_str(), hello.identity.incarnation))
         })
     }
+    /// Returns all peers with their addresses.
+    pub fn all(&self) -> impl Iterator<Item = (&str, &Peer)> {
+        self.by_addr.iter().map(|(addr, peer)| (addr.as_str(), peer))
+    }
     /// Returns the peer at `addr`, if it is known.
     pub fn get(&self, addr: &str) -> Option<&Peer> {
         self.by_addr.get(addr)

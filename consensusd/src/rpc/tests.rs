@@ -8,15 +8,9 @@ fn streams_move_to_the_bulk_channel_once_it_connects() {
     let node = NodeInProcess::small("{}");
     let (rpc, route) = testing::rpc(&node);
     let open = || rpc.open_stream("a", route, Duration::MAX).unwrap();
-    let peer = testing::hello("a", "0.2.0");
-    let (early, mut responses) = open();
-    assert_eq!((early.channel, early.is_numbered), (PeerChannel::Peer, false));
-    rpc.peer_up("a", &peer);
-    let end = responses.try_recv().expect("the stream should close once the peer's release is known");
-    assert_eq!(end.err(), Some(RpcError::Broken("a".into())));
     rpc.bulk_down("a");
     let (soon, _responses) = open();
-    assert_eq!((soon.channel, soon.is_numbered), (PeerChannel::Bulk, true));
+    assert_eq!(soon.channel, PeerChannel::Bulk);
     let long_ago = rt::now().checked_sub(BULK_CONNECT_GRACE);
     let since = |at| rpc.inner.lock().bulk_down.insert("a".into(), at);
     since(long_ago.expect("the uptime should exceed the grace period"));
@@ -25,7 +19,7 @@ fn streams_move_to_the_bulk_channel_once_it_connects() {
     rpc.bulk_up("a");
     assert!(responses.try_recv().is_ok(), "the stream closes once the bulk connection is up");
     since(long_ago.unwrap());
-    rpc.peer_up("a", &peer);
+    rpc.peer_up("a");
     assert_eq!(open().0.channel, PeerChannel::Bulk, "a new peer connection restarts the grace period");
 }
 

@@ -3,9 +3,7 @@
 //! The map itself is not stored. A replica belongs to the shard whose log has recorded its creation.
 
 use mareedb_config::Config;
-use mareedb_ipc::wire::stable::log::SHARD_LEVEL;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId};
-use mareedb_planted::planted;
 use std::collections::BTreeMap;
 
 /// The shard of each replica on this node.
@@ -32,17 +30,13 @@ impl ShardMap {
         self.shards.insert(group, shard);
     }
 
-    /// Returns the shard of a group's replica, and chooses one if the replica is new. `level` is the format level that
-    /// this node has saved.
-    pub fn assign(&mut self, group: GroupId, level: u32) -> u16 {
+    /// Returns the shard of a group's replica, and chooses one if the replica is new.
+    pub fn assign(&mut self, group: GroupId) -> u16 {
         if let Some(shard) = self.shards.get(&group) {
             return *shard;
         }
-        // LOG-13: until the cluster is finalized, the node may return to a release that reads only the first log.
-        let may_spread = level >= SHARD_LEVEL;
-        planted!(ShardsBeforeFinalize => let may_spread = true);
         // The meta group and the first partition share their leader and their heartbeats.
-        let shard = if may_spread && group > FIRST_DATA_GROUP { self.least_used() } else { 0 };
+        let shard = if group > FIRST_DATA_GROUP { self.least_used() } else { 0 };
         self.record(group, shard);
         shard
     }
@@ -73,31 +67,23 @@ mod tests {
         let mut config = Config::default();
         config.storage.shards = configured;
         let mut map = ShardMap::new(&config, shards);
-        assert_eq!([META_GROUP, FIRST_DATA_GROUP].map(|group| map.assign(group, SHARD_LEVEL)), [0, 0]);
+        assert_eq!([META_GROUP, FIRST_DATA_GROUP].map(|group| map.assign(group)), [0, 0]);
         map
     }
 
     #[test]
     fn new_replicas_fill_the_least_used_shard() {
         let mut map = map(0, 3);
-        assert_eq!([2, 3, 4, 5, 6].map(|group| map.assign(GroupId(group), SHARD_LEVEL)), [1, 2, 0, 1, 2]);
-        assert_eq!(map.assign(GroupId(2), SHARD_LEVEL), 1, "a replica keeps its shard");
+        assert_eq!([2, 3, 4, 5, 6].map(|group| map.assign(GroupId(group))), [1, 2, 0, 1, 2]);
+        assert_eq!(map.assign(GroupId(2)), 1, "a replica keeps its shard");
         map.forget(GroupId(3));
-        assert_eq!(map.assign(GroupId(7), SHARD_LEVEL), 2);
+        assert_eq!(map.assign(GroupId(7)), 2);
     }
 
     #[test]
     fn surplus_shards_keep_their_replicas_but_get_no_new_ones() {
         let mut map = map(2, 4);
         map.record(GroupId(2), 3);
-        assert_eq!([2, 3, 4, 5].map(|group| map.assign(GroupId(group), SHARD_LEVEL)), [3, 1, 0, 1]);
-    }
-
-    /// LOG-13
-    #[test]
-    fn only_the_first_log_is_used_until_the_cluster_is_finalized() {
-        let mut map = map(4, 4);
-        assert_eq!(map.assign(GroupId(2), SHARD_LEVEL - 1), 0, "an earlier release could not read the log");
-        assert_eq!([2, 3].map(|group| map.assign(GroupId(group), SHARD_LEVEL)), [0, 1]);
+        assert_eq!([2, 3, 4, 5].map(|group| map.assign(GroupId(group))), [3, 1, 0, 1]);
     }
 }

@@ -384,3 +384,15 @@ fn live_1_a_read_survives_lost_responses() {
     }
     assert_eq!(cluster.read(leader, "key"), Ok(Some("value".into())));
 }
+
+#[test]
+fn mig_3_a_group_below_the_minimum_level_accepts_no_write() {
+    let mut cluster = Cluster::form(&LONG_TIMEOUTS, None);
+    let leader = cluster.write(&[0, 1, 2], "first", "1");
+    cluster.disk(leader).has_old_level.store(true, Ordering::SeqCst);
+    // The leader learns the level from the outcome of this write.
+    let _ = cluster.try_write(leader, "second", "2");
+    let error = cluster.try_write(leader, "third", "3").expect_err("MIG-3");
+    assert!(error.contains("NotReady"), "{error}");
+    assert!(!cluster.settle(&[0, 1, 2]).contains_key("third".as_bytes()));
+}

@@ -7,10 +7,12 @@
 use crate::cluster::{TIMEOUT, lock};
 use bytes::Bytes;
 use mareedb_consensusd::members::testing::apply_txn;
+use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::command::{Command, Item, Outcome, TxnResult, unstamp};
 use mareedb_ipc::wire::stable::forwarded::{ReadError, ReadResponse};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::stable::tamperlock::{Head, IntegrityStatus, SealMark};
+use mareedb_ipc::wire::storage::HoldStatus;
 use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::tamperlock::{ChainState, ChainStatus};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, RandomId, ReplicaId, Revision, Vote, encode};
@@ -42,7 +44,7 @@ pub struct Group {
 pub struct State {
     pub meta: SnapshotMeta,
     pub map: BTreeMap<Bytes, Bytes>,
-    /// The level of the last `Raise` applied on this replica. The model's snapshots do not include it.
+    /// The level of the last `Raise` applied on this replica. A snapshot of the model has the highest level.
     pub level: u32,
     outcomes: BTreeMap<u64, Bytes>,
 }
@@ -62,6 +64,8 @@ pub struct Disk {
     changed: Condvar,
     /// While set, reads of the state fail, as they do while a replica restarts.
     pub rejects_reads: AtomicBool,
+    /// While set, applied entries are reported with the format level of an earlier release.
+    pub has_old_level: AtomicBool,
 }
 
 #[derive(Default)]
@@ -276,7 +280,7 @@ impl Running<'_> {
         match request {
             StorageRequest::Apply { group, results_from, upto } => {
                 let group = content.groups.get_mut(&group).expect("the replica should exist");
-                apply(group, upto, results_from)
+                apply(group, upto, results_from, self.disk.has_old_level.load(Ordering::SeqCst))
             }
             StorageRequest::ReadLog { group, from, to, .. } => StorageResponse::Log {
                 entries: content.groups[&group].log.range(from..to).map(|(_, entry)| entry.clone()).collect(),
@@ -331,8 +335,7 @@ impl Running<'_> {
                 Some(map) => {
                     content.installed += 1;
                     let group = content.groups.get_mut(&group).expect("the replica should exist");
-                    group.state =
-                        State { level: group.state.level, meta: meta.clone(), map, outcomes: BTreeMap::new() };
+                    group.state = State { level: LEVEL, meta: meta.clone(), map, outcomes: BTreeMap::new() };
                     StorageResponse::Snapshot(meta)
                 }
             },
@@ -417,7 +420,7 @@ fn recovered(content: &Content, attachment: u64, number: u64, generation: Random
     }
 }
 
-fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageResponse {
+fn apply(group: &mut Group, upto: LogPosition, results_from: u64, has_old_level: bool) -> StorageResponse {
     let next = group.state.meta.last_applied.map_or(0, |at| at.index + 1);
     let due: Vec<LogEntry> = group
         .log
@@ -475,5 +478,6 @@ fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageResp
             .map(|(index, outcome)| (*index, outcome.clone()))
             .collect()
     };
-    StorageResponse::Applied { applied: upto, outcomes, holds: Default::default() }
+    let level = if has_old_level { LEVEL - 1 } else { group.state.level };
+    StorageResponse::Applied { applied: upto, outcomes, holds: HoldStatus { level, ..HoldStatus::default() } }
 }

@@ -9,6 +9,7 @@ use mareedb_api::values::{MemberStatus, Verdict};
 use mareedb_ipc::wire::META_GROUP;
 use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::stable::command::LEVEL;
+use mareedb_ipc::wire::stable::hello::{MIGRATION_WAITING, OLDEST_PEER, RELEASE_TOO_OLD, is_at_least_release};
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
 
@@ -87,7 +88,7 @@ pub(crate) fn verdict(input: &DiagnosticInput<'_>, view: &ClusterView) -> (Verdi
         return (Verdict::Forming, reasons);
     }
     // The rejection is this node's real problem, so do not add a finding about the quorum.
-    if view.blocked.is_some() && view.members.is_empty() {
+    if view.blocked.as_ref().is_some_and(|reason| view.members.is_empty() || reason.code == MIGRATION_WAITING) {
         return (Verdict::NoQuorum, reasons);
     }
     let voters = Voters::of(view);
@@ -126,6 +127,7 @@ pub(crate) fn verdict(input: &DiagnosticInput<'_>, view: &ClusterView) -> (Verdi
     }
 }
 
+const UPGRADE: &str = "docs/install.md";
 const REPLACING_IMPORT: &str = "maree-db-cli import FILE --space native --replace";
 
 pub(super) fn awaiting_data() -> v1::Reason {
@@ -169,6 +171,8 @@ fn rejected(input: &DiagnosticInput<'_>, me: &NodeIdentity, reason: &Reason) -> 
         "MODE_DIFFERS" => ("The nodes use different consensus modes", "docs/bft.md"),
         "RECORD_DAMAGED" => ("A record in the data directory cannot be read", LOST_NODE),
         "MEMBER_MOVED" => ("This node is not at the address that its peers expect", "docs/members.md"),
+        MIGRATION_WAITING => ("This node is waiting to migrate its data", UPGRADE),
+        RELEASE_TOO_OLD => ("The other nodes must be upgraded first", UPGRADE),
         _ => ("This node is not part of a cluster", ""),
     };
     let found = finding(&reason.code, &reason.message)
@@ -297,6 +301,16 @@ fn down(input: &DiagnosticInput<'_>, view: &ClusterView, member: &MemberView) ->
     let (name, host) = (&member.name, host(&member.addr));
     if input.down_reason(&member.addr) == Some(DownReason::Tls) {
         return super::security::tls_fails("MEMBER_DOWN", &view.me.name, name).with_node(name);
+    }
+    if !member.version.is_empty() && !is_at_least_release(&member.version, OLDEST_PEER) {
+        let message = format!("{name} runs release {}, which cannot take part in this cluster", member.version);
+        return finding(RELEASE_TOO_OLD, message)
+            .with_node(name)
+            .with_summary(
+                format!("{name} must be upgraded"),
+                "It then migrates its data, and catches up automatically.",
+            )
+            .with_runbook(UPGRADE);
     }
     if let Some(third) = input.witness(view, member) {
         return link_cut(&view.me.name, name, &third.name, host);

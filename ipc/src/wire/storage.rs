@@ -405,9 +405,11 @@ pub enum StorageResponse {
     Holds(Vec<OpenHold>),
 }
 
-/// A summary of the parts of transactions that a partition holds (ADR 70).
+/// What a leader must know about the state of its group, mainly the parts of transactions that it holds (ADR 70).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HoldStatus {
+    /// The group's format level.
+    pub level: u32,
     /// The group's revision clock.
     pub clock: Revision,
     /// The number of holds.

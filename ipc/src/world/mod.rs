@@ -1,4 +1,4 @@
-//! Clocks and randomness, which a simulation can replace.
+//! Clocks, randomness and the release of a node, which a simulation can replace.
 //!
 //! Without the `simulation` feature, only the system implementations are compiled. With it, a thread can enter its own
 //! [`World`], which has virtual time and seeded randomness. Released servers are never built with the feature.
@@ -7,11 +7,11 @@
 mod simulated;
 #[cfg(feature = "simulation")]
 pub use simulated::{
-    Timer, World, WorldGuard, clock, current, enter, fill_random, is_simulated, now, uptime_us, wall_ms,
+    Timer, World, WorldGuard, clock, current, enter, fill_random, is_simulated, min_level, now, uptime_us, wall_ms,
 };
 
 #[cfg(not(feature = "simulation"))]
-pub use machine::{fill_random, is_simulated, now, uptime_us, wall_ms};
+pub use machine::{fill_random, is_simulated, min_level, now, uptime_us, wall_ms};
 
 /// Whether this build supports simulation. This is always `false` in a released server.
 pub const SIMULATED: bool = cfg!(feature = "simulation");
@@ -19,6 +19,11 @@ pub const SIMULATED: bool = cfg!(feature = "simulation");
 mod machine {
     #![cfg_attr(feature = "simulation", allow(dead_code, reason = "the simulation replaces some of these"))]
     use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+    /// Returns the lowest format level at which this node serves.
+    pub fn min_level() -> u32 {
+        crate::wire::stable::command::MIN_LEVEL
+    }
 
     /// Returns the current monotonic time.
     #[inline]

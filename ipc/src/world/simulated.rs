@@ -31,6 +31,8 @@ pub trait World {
     fn wake_at(&self, at: Instant, waker: &Waker) -> (u64, u64);
     /// Cancels a timer that has not fired.
     fn cancel(&self, timer: (u64, u64));
+    /// Returns whether the current process stands for a release that uses format level 0.
+    fn is_old_release(&self) -> bool;
     /// Rings a doorbell on the current process's node.
     fn ring(&self, waiter: crate::Waiter);
 }
@@ -82,6 +84,11 @@ pub fn clock() -> Option<Instant> {
 /// Returns the wall clock time in Unix milliseconds. This clock can jump.
 pub fn wall_ms() -> u64 {
     current().map_or_else(machine::wall_ms, |world| world.wall_ms())
+}
+
+/// Returns the lowest format level at which this node serves. It is 0 on a node that stands for an old release.
+pub fn min_level() -> u32 {
+    if current().is_some_and(|world| world.is_old_release()) { 0 } else { machine::min_level() }
 }
 
 /// Returns the microseconds since boot.

@@ -68,6 +68,14 @@ faults! {
     JoinerBegins,
     /// A node that has not reported its format level is assumed to support the newest one (MEM-6).
     LevelAssumed,
+    /// A node migrates its data although no quorum runs its release (MIG-1).
+    MigratesWithoutQuorum,
+    /// A node migrates its data although a reachable member runs an older release (MIG-1).
+    MigratesBesideOlder,
+    /// Frames are exchanged with peers of any release (MIG-2).
+    OlderPeersAccepted,
+    /// A group accepts writes before it has the minimum format level (MIG-3).
+    ServesBeforeRaise,
     /// A key's cache entry is not invalidated when a batch changes the key (SM-11).
     RecentOutdated,
     /// A range whose keys were deleted is still treated as empty after a write to it (SM-12).
@@ -353,7 +361,6 @@ faults! {
     SecondClusterAccepted,
     SecondKeyUnchecked,
     SetupUnlimited,
-    ShardsBeforeFinalize,
     SilentMemberLost,
     SinglePartitionAdvanced,
     SessionNumbersReused,

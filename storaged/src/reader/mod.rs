@@ -193,7 +193,12 @@ impl Reader {
         let start_by = if may_start_late { deadline + LATE_GET_GRACE } else { deadline };
         // A call that timed out waiting for a revision is still executed, so that it reports the newest revision.
         let is_wanted = Instant::now() < start_by || call.awaits_revision;
-        if !is_possible || !is_wanted {
+        let group = match &call.read {
+            Read::Keys(read) => read.group,
+            Read::LocalQuery(local_query) => local_query.group,
+        };
+        // MIG-3: gatewayd knows only the rules of the current level.
+        if !is_possible || !is_wanted || self.store.awaits_migration(group) {
             let outcome = match call.read {
                 Read::Keys(_) => CallResult::Keys(Err(ReadError::NotApplied)),
                 Read::LocalQuery(_) => CallResult::LocalQuery(Err(ReadError::NotApplied.into())),

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::read::{ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::stable::command::{
-    Command, Op, Outcome, Rules, SessionRef, Stamp, Txn, WATCH_LEVEL, encode_command,
+    Command, Op, Outcome, Rules, SessionRef, Stamp, Txn, MIN_LEVEL, encode_command,
 };
 use mareedb_ipc::wire::stable::forwarded::{ReadRequest, ReadResponse};
 use mareedb_ipc::wire::stable::local_query::{ChangesPage, Filter, LocalQuery, LocalQueryResponse, Position};
@@ -30,6 +30,12 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
+        let mut fixture = Fixture::at_level_0();
+        fixture.apply(&Command::Raise { level: MIN_LEVEL });
+        fixture
+    }
+
+    fn at_level_0() -> Fixture {
         let dir = TempDir::new().unwrap();
         let store = Store::open(StoreOptions {
             dir: dir.path().join("state"),
@@ -217,7 +223,6 @@ fn a_call_waits_for_a_future_revision_if_requested() {
 #[test]
 fn a_changes_query_waits_until_an_entry_is_applied() {
     let mut fixture = Fixture::new();
-    fixture.apply(&Command::Raise { level: WATCH_LEVEL });
     fixture.put(b"old", b"v");
     let _reader = fixture.start();
     fixture.up();
@@ -272,6 +277,20 @@ fn a_call_waits_for_its_index_without_blocking_others() {
     fixture.put(b"k", b"2");
     let (call, result) = fixture.response();
     assert_eq!((call, result.unwrap().items[0].value.clone()), (1, Bytes::from_static(b"2")));
+}
+
+#[test]
+fn mig_3_a_call_waits_until_its_group_has_the_minimum_level() {
+    let mut fixture = Fixture::at_level_0();
+    fixture.put(b"k", b"v");
+    let _reader = fixture.start();
+    fixture.up();
+    fixture.call(1, 0, TIMEOUT);
+    fixture.call(2, 0, Duration::from_millis(20));
+    assert_eq!(fixture.response(), (2, Err(ReadError::NotApplied)), "MIG-3");
+    fixture.apply(&Command::Raise { level: MIN_LEVEL });
+    let (call, response) = fixture.response();
+    assert_eq!((call, response.unwrap().items.len()), (1, 1));
 }
 
 #[test]
@@ -387,7 +406,6 @@ fn responses_wait_for_ring_space_and_large_ones_are_truncated() {
 #[test]
 fn an_oversized_response_fails_and_the_reader_continues() {
     let mut fixture = Fixture::new();
-    fixture.apply(&Command::Raise { level: WATCH_LEVEL });
     fixture.put(b"small", b"v");
     let after = Position::after(Revision::from_unix_ms(fixture.next));
     fixture.put(b"large", &vec![0; 300 << 10]);

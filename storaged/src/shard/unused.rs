@@ -1,7 +1,7 @@
 //! Serves a shard that has no log yet.
 //!
 //! A further shard creates its log, executor and worker threads when it receives its first replica. Until then it costs
-//! no disk space and little memory, and leaves the data directory as earlier releases expect it (LOG-13).
+//! no disk space and little memory.
 
 use super::main_loop::run::TURN_INTERVAL;
 use super::open::{DirectoryFiles, create_log};

@@ -6,6 +6,7 @@ use crate::checks::{Checks, Violation};
 use crate::disk::LogDisk;
 use crate::executor::{Executor, Process};
 use crate::gateway::{connection_broke, send_frame};
+use crate::migration;
 use crate::network::{ConnectionKey, Network};
 use crate::node::Node;
 use crate::plan::{Plan, addr};
@@ -84,6 +85,7 @@ impl Cluster {
         for (node, ppm) in plan.drift_ppm.iter().enumerate() {
             world.set_drift(node, *ppm);
         }
+        world.old_nodes.borrow_mut().extend((0..plan.machines()).filter(|_| plan.migration.is_some()));
         Rc::new(Cluster {
             world,
             network: RefCell::new(Network::new(seed, plan.delay_us * 1_000, plan.byte_ns)),
@@ -546,10 +548,7 @@ impl Cluster {
 
     /// Checks the state of one of a node's shards.
     pub fn observe_storage(&self, number: usize, shard: &SimShard, disk: &LogDisk) {
-        if self.nodes[number].old.get() && shard.store().level() > 0 {
-            let message = format!("node{} does not support the cluster's format level", number + 1);
-            self.report_violation("MEM-6", message);
-        }
+        migration::check_level(self, number, shard.store().level());
         let (log, store) = (shard.log(), shard.store());
         let mut checks = self.checks.borrow_mut();
         checks.check_log(number, &log, disk);

@@ -149,6 +149,8 @@ pub struct Executor {
     doorbells: RefCell<BTreeMap<(usize, Waiter), Rc<Doorbell>>>,
     steps: Cell<u64>,
     cancelled: OnceCell<Arc<AtomicBool>>,
+    /// The nodes that stand for a release that uses format level 0.
+    pub old_nodes: RefCell<BTreeSet<usize>>,
     /// The trace of this run.
     pub trace: Trace,
 }
@@ -169,6 +171,7 @@ impl Executor {
             due: RefCell::default(),
             next_due: Cell::new(0),
             running: Cell::new(None),
+            old_nodes: RefCell::default(),
             running_thread: Cell::new(0),
             stalled: RefCell::default(),
             alive: RefCell::default(),
@@ -527,6 +530,10 @@ impl World for Executor {
 
     fn cancel(&self, timer: (u64, u64)) {
         self.due.borrow_mut().remove(&timer);
+    }
+
+    fn is_old_release(&self) -> bool {
+        self.running.get().is_some_and(|process| self.old_nodes.borrow().contains(&process.node))
     }
 
     fn ring(&self, waiter: Waiter) {

@@ -8,6 +8,7 @@ use crate::cluster::Cluster;
 use crate::discovery::Discovered;
 use crate::executor::yield_now;
 use crate::idle_partitions;
+use crate::migration;
 use crate::missed_split;
 use crate::network::{ConnectionKey, Sent, down_reason};
 use crate::node::Node;
@@ -146,6 +147,7 @@ fn turn(cluster: &Rc<Cluster>, number: usize, rings: &mut Rings) -> Result<bool,
             channel.1.release(end);
             let PeerOut::Frame { addr, frame } = message;
             if !idle_partitions::is_lost_report(cluster, number, &frame)
+                && !migration::is_unknown_frame(cluster, number, &frame)
                 && !missed_split::is_lost(cluster, number, &addr, &frame)
             {
                 send_or_report(cluster, number, addr, bulk, frame);
@@ -180,7 +182,7 @@ fn handle_message(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) 
                 let addr = cluster.nodes[key.to].addr();
                 let message = match reason {
                     Some(reason) => PeerIn::Down { addr, reason },
-                    None => match hello(cluster, key.to, key.from) {
+                    None => match hello(cluster, key.to) {
                         Some(peer) => PeerIn::Up { addr, peer },
                         None => continue,
                     },
@@ -265,10 +267,10 @@ fn handle_message(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) 
     }
 }
 
-/// Returns the hello that node `of` sends to node `to`. If either emulates release 0.1, both announce that version.
-fn hello(cluster: &Cluster, of: usize, to: usize) -> Option<Box<PeerHello>> {
+/// Returns the hello that a node sends.
+fn hello(cluster: &Cluster, of: usize) -> Option<Box<PeerHello>> {
     let mut hello = cluster.nodes[of].gateway.try_borrow().ok()?.hello()?;
-    if [of, to].iter().any(|node| cluster.nodes[*node].old.get()) {
+    if migration::is_old(cluster, of) {
         hello.identity.version = "0.1.0".into();
     }
     Some(hello)
@@ -315,8 +317,8 @@ fn dial(cluster: &Rc<Cluster>, key: ConnectionKey, dial_generation: u64, backoff
         }
         None => {
             let listener = target.daemon(Role::Gateway).filter(|gateway| !cluster.world.is_stopped(*gateway));
-            let remote = listener.and_then(|_| hello(cluster, key.to, key.from));
-            let local = hello(cluster, key.from, key.to);
+            let remote = listener.and_then(|_| hello(cluster, key.to));
+            let local = hello(cluster, key.from);
             match (local, remote) {
                 (Some(local), Some(remote)) => {
                     cluster.network.borrow_mut().connect(key, local);

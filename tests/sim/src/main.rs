@@ -21,6 +21,7 @@ mod gateway;
 mod history_check;
 mod holds;
 mod idle_partitions;
+mod migration;
 mod missed_split;
 mod nemesis;
 mod network;

@@ -25,8 +25,6 @@ pub struct Node {
     pub addr_index: Cell<usize>,
     /// Whether the node has ever changed its address. If so, the other nodes' configuration files list it.
     pub has_moved: Cell<bool>,
-    /// Whether the node emulates release 0.1. See the hellos in [`crate::gateway`].
-    pub old: Cell<bool>,
     json: String,
     plan: Plan,
     /// The rings and status pages, or `None` while the supervisor is down.
@@ -75,7 +73,6 @@ impl Node {
             initial_config: config,
             addr_index: Cell::new(number),
             has_moved: Cell::new(false),
-            old: Cell::new(plan.old[number]),
             plan: plan.clone(),
             memory: RefCell::new(None),
             disk: LogDisk::new(seed ^ (number as u64 + 1), plan.topology().shards),

@@ -6,8 +6,8 @@
 
 use crate::cluster::Cluster;
 use crate::gateway;
+use crate::migration;
 use crate::nemesis;
-use crate::node::Node;
 use crate::partitions;
 use mareedb_history::Random;
 use mareedb_ipc::Role;
@@ -36,7 +36,7 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     }
     let end = cluster.world.now_ns() + cluster.plan.faulty_s * 1_000_000_000;
     let mut operator = Operator::new(cluster, Random::of(seed, 13));
-    operator.upgrade().await;
+    migration::upgrade(&operator.cluster, Random::of(seed, 77)).await;
     loop {
         operator.pause(INTERVAL_MS).await;
         if operator.cluster.world.now_ns() > end {
@@ -69,23 +69,6 @@ impl Operator {
     pub async fn pause(&mut self, mean_ms: u64) {
         let ms = self.rng.around(mean_ms) + 1;
         Timer::after(Duration::from_millis(ms)).await;
-    }
-
-    /// Performs a rolling upgrade from release 0.1. MEM-6: the format level is not raised until all nodes are upgraded.
-    async fn upgrade(&mut self) {
-        let cluster = self.cluster.clone();
-        let old: Vec<&Node> = cluster.nodes.iter().filter(|node| node.old.get()).collect();
-        for node in &old {
-            self.pause(INTERVAL_MS / 2).await;
-            self.note(format!("{} is upgraded", node.name()));
-            cluster.kill_node(node.number, false);
-            node.old.set(false);
-            cluster.power_on(node.number);
-            cluster.count_fault();
-        }
-        if !old.is_empty() {
-            self.submit(MembersAction::Finalize).await;
-        }
     }
 
     /// Moves a member to another address, then restarts consensusd on each other node to load the updated

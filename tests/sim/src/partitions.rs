@@ -9,7 +9,6 @@ use crate::plan::{Kind, Plan};
 use bytes::Bytes;
 use mareedb_config::{Config, Placement};
 use mareedb_history::Random;
-use mareedb_ipc::wire::stable::command::ETCD_LEVEL;
 use mareedb_ipc::wire::stable::members::MembersAction;
 use mareedb_ipc::wire::stable::partition::PartitionAction;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
@@ -75,7 +74,7 @@ pub fn plan(seed: u64) -> Plan {
     }
     if plan.spares == 0 {
         // Without spares, no operator runs to upgrade old nodes.
-        plan.old.fill(false);
+        plan.migration = None;
     }
     let by_size = plan.value_bytes == 2_000 && rng.chance(500);
     Plan {
@@ -263,7 +262,7 @@ pub fn unfinished(cluster: &Cluster) -> Option<String> {
                 !(it.is_splitting || it.is_sweeping || moves && can_move)
             })
     };
-    if settings.has_etcd && view.level >= ETCD_LEVEL && view.group(ETCD_GROUP).is_none() {
+    if settings.has_etcd && view.level > 0 && view.group(ETCD_GROUP).is_none() {
         return Some("the etcd group was not created".into());
     }
     let busy = view.data_groups().iter().find(|it| !is_settled(it))?;

@@ -155,8 +155,9 @@ pub struct Plan {
     pub delay_us: u64,
     /// The transmission time per byte, in nanoseconds.
     pub byte_ns: u64,
-    /// Whether each node emulates release 0.1. The operator upgrades these nodes if there are [`Plan::spares`].
-    pub old: Vec<bool>,
+    /// Set if the nodes start as a release that uses format level 0, and the operator upgrades them. It tells for each
+    /// initial member whether it is upgraded late.
+    pub migration: Option<Vec<bool>>,
     /// Mean time of a durable write, in microseconds.
     pub write_us: u64,
     /// The drift of each node's monotonic clock, in parts per million.
@@ -259,10 +260,7 @@ impl Plan {
                 _ => *rng.pick(&[50, 200, 1_000, 10_000]),
             },
             byte_ns: network.narrow_or(30_000, 0),
-            old: {
-                let mixed = rng.chance(150);
-                (0..nodes).map(|_| mixed && rng.chance(500)).collect()
-            },
+            migration: rng.chance(150).then(|| (0..nodes).map(|_| rng.chance(500)).collect()).filter(|_| spares > 0),
             write_us: *rng.pick(&[50, 300, 2_000, 15_000]),
             drift_ppm: (0..nodes).map(|_| rng.below(2 * drift + 1).cast_signed() - drift.cast_signed()).collect(),
             ring_bytes: network.narrow_or(256 << 10, *rng.pick(&[32 << 10, 64 << 10, 256 << 10])),
@@ -288,7 +286,6 @@ impl Plan {
             let loses_disk = |kind: &Kind| matches!(kind, Kind::DiskFailure | Kind::BitRot);
             plan.kinds.retain(|kind| !loses_disk(kind));
             plan.kinds.push(Kind::Daemon);
-            plan.old.resize(plan.machines(), false);
         }
         plan
     }

@@ -59,7 +59,6 @@ pub fn symptoms(fault: Fault) -> &'static [&'static str] {
         Fault::CopyCounts => &["RAFT-1", "RAFT-2", "RAFT-7", "log reversion"],
         Fault::StrangersRefused | Fault::JointStays => &["LIVE"],
         Fault::JoinerBegins => &["RAFT-1", "RAFT-2", "RAFT-7"],
-        Fault::LevelAssumed => &["MEM-6"],
         // A new version of a key reuses the previous version number.
         Fault::RecentOutdated => &["ONCE-1", "DET-1", "LIN-3"],
         Fault::GapsKept => &["DET-1", "LIN-1"],
@@ -161,9 +160,7 @@ pub fn requires_transactions(fault: Fault) -> bool {
 /// tampered replicas.
 pub fn can_detect(fault: Fault, plan: &Plan) -> bool {
     match fault {
-        Fault::CopyCounts | Fault::StrangersRefused | Fault::JointStays | Fault::JoinerBegins | Fault::LevelAssumed => {
-            plan.spares > 0
-        }
+        Fault::CopyCounts | Fault::StrangersRefused | Fault::JointStays | Fault::JoinerBegins => plan.spares > 0,
         Fault::QuarantineServes | Fault::CopiesOutvote => plan.honest.is_some(),
         Fault::DropsUnconfirmed
         | Fault::SleepsUnconfirmed

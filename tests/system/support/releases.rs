@@ -1,9 +1,12 @@
 //! The executables of earlier releases, which `scripts/released` provides.
 
-use super::{TestCluster, await_healthy, poll_until, stop};
+use super::{TestCluster, await_healthy, code_and_text, poll_until, stop};
+use mareedb_testbed::cluster::Node;
 use mareedb_testbed::load::Load;
 use mareedb_testbed::release::Release;
+use mareedb_testbed::tls;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Returns the directory with the executables of a release. If they are missing, reports the test as skipped and
 /// returns `None`, or fails the test in `.ci/run`.
@@ -45,4 +48,12 @@ pub async fn replace(testbed: &mut TestCluster, index: usize, server: &Path, loa
         (load.acknowledged() >= before + 100).then_some(()).ok_or("the load makes no progress".into())
     })
     .await;
+}
+
+/// Runs a command of the CLI in the directory `released`, and asserts that it succeeds.
+pub fn run_released(released: &Path, node: &Node, arguments: &[&str]) {
+    let mut command = Command::new(released.join("maree-db-cli"));
+    command.env_clear().envs(tls::variables(node)).args(["--endpoint", &node.grpc()]).args(arguments);
+    let (code, text) = code_and_text(command.output().expect("the released CLI should run"));
+    assert_eq!(code, 0, "{arguments:?}: {text}");
 }

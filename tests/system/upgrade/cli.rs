@@ -1,4 +1,4 @@
-//! Tests that each released CLI works with new nodes, and that the new CLI has its commands and options.
+//! Tests that the CLI of the latest release works with new nodes, and that the new CLI has its commands and options.
 
 use crate::support::releases::{executables, this_server};
 use crate::support::{TIMEOUT, TestCluster, await_one_leader, block_on, cli_path, healthy, plain_test_cluster_of};
@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Instant;
 
-/// CLI commands of release 0.1.0. The order matters, because later commands use the keys of earlier ones.
+/// Common CLI commands. The order matters, because later commands use the keys of earlier ones.
 const COMMANDS: [&str; 19] = [
     "put k1 v1",
     "put k1 v2",
@@ -87,7 +87,7 @@ fn first_election(table: &[u8]) -> Vec<u8> {
 
 #[test]
 fn the_released_cli_works_with_new_nodes() {
-    for released in Release::all().filter_map(|release| executables(release.version)) {
+    if let Some(released) = executables(Release::latest().version) {
         assert_same_output(&released);
     }
 }
@@ -145,7 +145,7 @@ fn help(program: &Path, command: &[String]) -> (Vec<String>, BTreeSet<String>) {
 
 #[test]
 fn the_released_commands_and_options_still_exist() {
-    for released in Release::all().filter_map(|release| executables(release.version)) {
+    if let Some(released) = executables(Release::latest().version) {
         let mut checked = 0;
         for (name, new) in [("maree-db-cli", cli_path()), ("maree-db-server", this_server())] {
             let mut commands = vec![Vec::new()];

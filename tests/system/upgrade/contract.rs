@@ -1,15 +1,14 @@
-//! Checks that the API, metrics and settings recorded for each release still exist. Additions are allowed.
+//! Checks that the API, metrics and settings recorded for the latest release still exist. Additions are allowed.
 
 use crate::support::releases::{recorded, this_server};
-use crate::support::{TIMEOUT, healthy, plain_test_cluster_of};
+use crate::support::{healthy, plain_test_cluster_of, poll_until};
 use mareedb_testbed::release::Release;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
-use std::time::{Duration, Instant};
 
-fn released(release: Release, name: &str) -> String {
-    fs::read_to_string(recorded(release, name)).expect("the release's file should be readable")
+fn released(name: &str) -> String {
+    fs::read_to_string(recorded(Release::latest(), name)).expect("the release's file should be readable")
 }
 
 /// Normalizes part of an OpenAPI document by inlining references and removing documentation. Required fields and
@@ -63,43 +62,27 @@ fn compare(path: &str, old: &Value, new: &Value, differences: &mut Vec<String>) 
     }
 }
 
-/// Returns the names of the metrics on a Prometheus page.
-fn metrics(page: &str) -> BTreeSet<&str> {
-    let lines = page.lines().filter(|line| !line.starts_with('#'));
-    lines.filter_map(|line| line.split(['{', ' ']).next()).collect()
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_released_api_and_metrics_still_exist() {
     let testbed = healthy(plain_test_cluster_of(this_server(), 3, "")).await;
     let node = &testbed.cluster.nodes[0];
     let new = node.get_json("/openapi.json").await.expect("the node should serve the OpenAPI document");
     let mut differences = Vec::new();
-    for release in Release::all() {
-        let old: Value = serde_json::from_str(&released(release, "openapi.json")).expect("the document should be JSON");
-        for part in ["/paths", "/components/schemas"] {
-            let [old, new] = [&old, &new].map(|all| normalize(all, all.pointer(part).expect(part)));
-            compare(&format!("{release}{part}"), &old, &new, &mut differences);
-        }
+    let old: Value = serde_json::from_str(&released("openapi.json")).expect("the document should be JSON");
+    for part in ["/paths", "/components/schemas"] {
+        let [old, new] = [&old, &new].map(|all| normalize(all, all.pointer(part).expect(part)));
+        compare(part, &old, &new, &mut differences);
     }
     assert_eq!(differences, Vec::<String>::new());
-    let lists: Vec<String> = Release::all().map(|release| released(release, "metrics.txt")).collect();
+    let names = released("metrics.txt");
     // storaged reports its applied index shortly after it starts.
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    poll_until(async || {
         let page = node.client().get("/metrics").await.expect("the node should serve its metrics");
-        let page = String::from_utf8_lossy(&page.body).into_owned();
-        let present = metrics(&page);
-        let mut missing: Vec<&str> = lists[0].lines().filter(|name| !present.contains(name)).collect();
-        // Later releases added histograms, and metrics that have no sample on an idle node.
-        let later = lists[1..].iter().flat_map(|list| list.lines());
-        missing.extend(later.filter(|name| !page.contains(&format!("# TYPE {name} "))));
-        if missing.is_empty() {
-            break;
-        }
-        assert!(Instant::now() < deadline, "{missing:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        let page = String::from_utf8_lossy(&page.body);
+        let missing: Vec<&str> = names.lines().filter(|name| !page.contains(&format!("# TYPE {name} "))).collect();
+        missing.is_empty().then_some(()).ok_or(format!("{missing:?}"))
+    })
+    .await;
 }
 
 /// Returns the section, key and default of each setting in the configuration reference.
@@ -123,12 +106,7 @@ fn settings(page: &str) -> BTreeSet<(String, String, String)> {
 #[test]
 fn the_released_settings_keep_their_defaults() {
     let new = settings(&mareedb_config::reference::page());
-    for release in Release::all() {
-        // The default rose from 100 ms to half the minimum election timeout, so that distant nodes' responses count.
-        let expected = if release.is_first() { vec!["heartbeat_ms`"] } else { vec![] };
-        let old = settings(&released(release, "config.md"));
-        assert!(old.len() > 40, "{old:?}");
-        let changed: Vec<&str> = old.difference(&new).map(|(_, key, _)| key.as_str()).collect();
-        assert_eq!(changed, expected, "{release}");
-    }
+    let old = settings(&released("config.md"));
+    assert!(old.len() > 40, "{old:?}");
+    assert_eq!(&old - &new, BTreeSet::new());
 }

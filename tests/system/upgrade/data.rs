@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
 
+/// A configuration that keeps an archive small.
+pub const SMALL_SEGMENTS: &str = "[storage]\nsegment_bytes = 4325376\n";
+
 /// Maps each Base64-encoded key to its value's hash, `create_revision`, `mod_revision` and `version`.
 type Items = BTreeMap<String, (String, String, String, u64)>;
 
@@ -29,6 +32,12 @@ pub struct Content {
     /// A write that must take effect only once, regardless of which version receives the retry.
     #[serde(default)]
     pub idempotent: Option<Idempotent>,
+    /// A lease that has keys.
+    #[serde(default)]
+    pub lease: Option<String>,
+    /// The indexes of the nodes in the order in which they were killed, if that made their logs differ.
+    #[serde(default)]
+    pub crash_order: Vec<usize>,
 }
 
 /// A write with an idempotency key.
@@ -53,8 +62,9 @@ async fn put(client: &mut Client, key: &str, value: Vec<u8>, headers: &[(&str, &
     response
 }
 
-/// Performs a variety of writes, and returns the resulting contents of the cluster.
-pub async fn fill(testbed: &TestCluster, release: Release) -> Content {
+/// Performs a variety of writes, and returns the resulting contents of the cluster. If it `splits` the keys, it also
+/// writes etcd keys.
+pub async fn fill(testbed: &TestCluster, release: Release, splits: bool) -> Content {
     let node = &testbed.cluster.nodes[0];
     let mut client = node.client();
     if !release.is_first() {
@@ -66,7 +76,7 @@ pub async fn fill(testbed: &TestCluster, release: Release) -> Content {
         put(&mut client, &format!("many/{number:03}"), value.into(), &[]).await;
     }
     let mut etcd = BTreeMap::new();
-    if release.has_partitions_and_etcd() {
+    if splits {
         run_ok(node, &["partition", "split", "many/030"]);
         let client = EtcdClient::new(node.etcd());
         for number in 0..15 {

@@ -1,16 +1,14 @@
-//! Tests that the etcd data of release 0.3.0 survives an upgrade, a rollback and the step to format level 5, which
-//! changes how large values are stored.
+//! Tests that the etcd data of release 0.3.0 survives the migration to format level 5, which changes
+//! how large values are stored.
 
 use crate::etcd::{EtcdClient, await_etcd, serving_etcd};
 use crate::support::releases::{released_server, this_server};
-use crate::support::{
-    TIMEOUT, TestCluster, await_healthy, await_json, plain_test_cluster_of, poll_until, run, run_ok, stop,
-};
+use crate::support::{TIMEOUT, TestCluster, await_healthy, plain_test_cluster_of, poll_until, run_ok};
 use bytes::Bytes;
 use mareedb_api::etcd as pb;
 use mareedb_testbed::cluster::Node;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// Values of 4 KiB and more are stored outside the tables.
 const VALUE_BYTES: [usize; 6] = [10, 3_900, 4_090, 4_096, 7_000, 40_000];
@@ -72,15 +70,12 @@ impl Model {
     }
 }
 
-/// Restarts some nodes with `server`. A node flushes its trees when it stops.
-async fn restart(testbed: &mut TestCluster, indexes: &[usize], server: &Path) {
-    for index in indexes {
-        let node = &mut testbed.cluster.nodes[*index];
-        stop(node);
-        node.set_executable(server.to_owned());
-        node.start().unwrap();
-        await_healthy(testbed).await;
-    }
+/// Stops all nodes, which flushes their trees, and starts them with this build.
+async fn restart(testbed: &mut TestCluster) {
+    testbed.cluster.stop_all(TIMEOUT).unwrap();
+    testbed.cluster.nodes.iter_mut().for_each(|node| node.set_executable(this_server()));
+    testbed.cluster.start_all().unwrap();
+    await_healthy(testbed).await;
     await_etcd(testbed).await;
 }
 
@@ -118,58 +113,29 @@ async fn check(testbed: &TestCluster, models: [&Model; 2]) {
     }
 }
 
-/// MEM-6
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_etcd_values_survive_an_upgrade_a_rollback_and_finalizing() {
+async fn large_etcd_values_survive_the_migration() {
     let Some(old) = released_server("0.3.0") else { return };
-    let (new, finalize) = (this_server(), ["cluster", "finalize"]);
     let config = "[storage]\nunflushed_bytes_max = 262144\n";
-    let mut testbed = serving_etcd(plain_test_cluster_of(old.clone(), 3, config)).await;
+    let mut testbed = serving_etcd(plain_test_cluster_of(old, 3, config)).await;
     let (mut model, lease) = (Model::default(), 7);
     let client = EtcdClient::new(testbed.cluster.nodes[0].etcd());
     client.leases().lease_grant(pb::LeaseGrantRequest { id: lease, ttl: 3_600 }).await.unwrap();
     model.write(&testbed.cluster.nodes[0], 1, lease).await;
     let first = model.clone();
 
-    // The only old node leads. It considers its own format level the newest, and would report a finished upgrade.
-    restart(&mut testbed, &[0, 1], &new).await;
-    if testbed.cluster.leader().await != Some(2) {
-        run_ok(&testbed.cluster.nodes[2], &["cluster", "transfer-leadership", "--to", "node3"]);
-    }
-    assert!(run(&testbed.cluster.nodes[2], &finalize, 1).contains("still runs the previous release"));
-    assert!(run(&testbed.cluster.nodes[0], &finalize, 1).contains("node3"));
     for node in &testbed.cluster.nodes {
         model.write(node, 5, 0).await;
     }
-    write_until_compacted(&mut model, &testbed.cluster.nodes[..2]).await;
-    check(&testbed, [&first, &model]).await;
+    write_until_compacted(&mut model, &testbed.cluster.nodes).await;
 
-    // The release reads and compacts the files that this build has written.
-    restart(&mut testbed, &[0, 1], &old).await;
-    let waited = run_ok(&testbed.cluster.nodes[0], &["cluster", "wait", "--node", "node2", "--version", "0.3.0"]);
-    assert!(!waited.contains("upgrade"), "{waited}");
-    model.check(&testbed).await;
-    write_until_compacted(&mut model, &testbed.cluster.nodes[..2]).await;
-    check(&testbed, [&first, &model]).await;
-
-    restart(&mut testbed, &[0, 1, 2], &new).await;
-    let node = &testbed.cluster.nodes[0];
-    await_json(node, "/v1/cluster", |it| it["notices"].to_string().contains("UPGRADE_CAN_BE_FINISHED")).await;
-    run_ok(node, &finalize);
+    restart(&mut testbed).await;
     model.check(&testbed).await;
     write_until_compacted(&mut model, &testbed.cluster.nodes).await;
     // This replaces some of the first values, and leaves others beside those in the new format.
-    model.write(node, 7, lease).await;
+    model.write(&testbed.cluster.nodes[0], 7, lease).await;
 
-    let node = &mut testbed.cluster.nodes[1];
-    stop(node);
-    node.set_executable(old);
-    node.start().unwrap();
-    assert_eq!(node.await_exit(TIMEOUT).unwrap(), Some(84), "{}", node.log_tail());
-    node.set_executable(new);
-    node.start().unwrap();
-    await_healthy(&testbed).await;
-    await_etcd(&testbed).await;
+    restart(&mut testbed).await;
     check(&testbed, [&first, &model]).await;
     run_ok(&testbed.cluster.nodes[1], &["tamperlock", "verify"]);
 }

@@ -100,7 +100,7 @@ impl FirstConfig {
                     Some((rows.invitation(*id, rows.by_incarnation(own)?.0), config.level()))
                 });
                 if let Some((id, level)) = invitation {
-                    cluster.save_in_bootstrap(|bootstrap| bootstrap.join_bft(id, level));
+                    cluster.save_in_bootstrap(|bootstrap| bootstrap.join_bft(id, level, io.now()));
                 }
             }
             _ => {}

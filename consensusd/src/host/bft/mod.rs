@@ -18,14 +18,16 @@ use super::tamperlock::TamperLock;
 use crate::bft::genesis::{GENESIS, GenesisBuilder};
 use crate::bft::storage::recovery::{RECOVERY_RECORD, RecoveryInput, RecoveryRecord, Restored};
 use crate::bft::{GROUP, HostState, JOURNAL, Validator};
-use crate::bft_types::config::{FIRST_LEVEL, Settings, median};
+use crate::bft_types::config::{ClusterConfig, Settings, median};
 use crate::bft_types::genesis::{GenesisParams, SignedGenesisMessage};
+use crate::migrate::Electorate;
 use approvals::{ApprovalHandler, AutoApprover, LICENCE, LocalRecords, POLICY};
 use genesis::{FirstConfig, welcome_joiners};
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::decode;
 use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::view::{ClusterView, Forming};
+use mareedb_ipc::world::min_level;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -132,6 +134,15 @@ impl BftMode {
         }
     }
 
+    /// Runs instead of [`BftMode::maintain`] while this node's data is below the minimum format level.
+    pub(super) fn await_migration(&self, node: &mut Node) {
+        let config = self.recovery_record.iter().flat_map(|record| &record.configs).max_by_key(|config| config.number);
+        if node.cluster.set_metadata(config.map(ClusterConfig::rows)) {
+            return node.cluster.forget_addresses();
+        }
+        node.cluster.try_migration(config.map(Electorate::of_validators));
+    }
+
     /// Responds to the operators' requests that can now be completed.
     pub(super) fn serve_requests(&mut self, node: &mut Node, now: u64) {
         let Node { io, cluster, health, requests, .. } = node;
@@ -152,10 +163,6 @@ impl BftMode {
         else {
             return;
         };
-        // MEM-6: save the cluster's format level instead of this release's, so that the node can still be downgraded.
-        if bootstrap.saved_level() < FIRST_LEVEL {
-            return cluster.save_in_bootstrap(|bootstrap| bootstrap.save_level(FIRST_LEVEL));
-        }
         let params = GenesisParams {
             public_key: secret.verifying_key().to_bytes(),
             settings: own_settings(io),
@@ -290,7 +297,10 @@ impl BftMode {
             // Slow links need no warning, because round timeouts adapt automatically.
             member.slow_round_trip_ms = None;
         }
-        view.ready = validator.is_ready() && view.quarantine.is_none() && tamperlock.has_chain(GROUP);
+        view.ready = validator.is_ready()
+            && view.level >= min_level()
+            && view.quarantine.is_none()
+            && tamperlock.has_chain(GROUP);
         view.is_missing_data = view.me.id.is_none_or(|me| !validator.config().is_validator(me));
         view.groups = vec![validator.group_view()];
         view.bft = Some(validator.view());

@@ -10,6 +10,7 @@ use crate::host::io::Io;
 use crate::members::{Metadata, Observations, plan, requests};
 use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::members::MembersError;
+use mareedb_ipc::world::min_level;
 
 /// Returns the highest format level supported by all members that have reported theirs.
 pub(super) fn common_level(cluster: &Cluster) -> u32 {
@@ -45,7 +46,8 @@ pub(super) fn finalizing_change(
     Some(checked.map(|_| Change::Raise(LEVEL)))
 }
 
-/// Approves the level of a new cluster without an operator, and withdraws the approval if a member is downgraded.
+/// Approves the minimum level and that of a new cluster without an operator, and withdraws an approval if a member is
+/// downgraded.
 pub(super) fn maintain_level(io: &Io, cluster: &Cluster, health: &Health, validator: &mut Validator) {
     let known = common_level(cluster);
     let Some((rows, seen)) = unfinished_upgrade(io, cluster, health, validator) else {
@@ -54,7 +56,7 @@ pub(super) fn maintain_level(io: &Io, cluster: &Cluster, health: &Health, valida
     if validator.withdraw(|change| matches!(change, Change::Raise(level) if *level > known)) {
         tracing::warn!("a member was downgraded, so this node withdrew its approval to finish the upgrade");
     }
-    let initial = plan::next_level(&rows, &seen).min(known);
+    let initial = plan::next_level(&rows, &seen).min(known).max(min_level());
     if initial > rows.cluster.level {
         validator.keep_approving(Change::Raise(initial));
     }

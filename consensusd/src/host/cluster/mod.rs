@@ -1,5 +1,6 @@
 //! This node's cluster state: bootstrap until the cluster is formed, and its membership afterwards.
 
+mod migration;
 mod reachability;
 
 use super::io::Io;
@@ -12,7 +13,7 @@ use crate::rpc::frame::Frame;
 use crate::rpc::peers::Peers;
 use mareedb_config::Config;
 use mareedb_ipc::Gauge;
-use mareedb_ipc::wire::stable::command::LEVEL;
+use mareedb_ipc::wire::stable::command::{LEVEL, MIN_LEVEL};
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::{NodeId, RandomId, encode};
@@ -42,6 +43,8 @@ pub(super) struct Cluster {
     metadata: Option<Metadata>,
     /// The members listed in the metadata. Without metadata, the initial members are used instead.
     members: Vec<Member>,
+    /// What the migration was last waiting for.
+    migration_reason: Option<Reason>,
 }
 
 /// Returns this node's address with `port`. The supervisor has written the advertised address into the configuration.
@@ -67,6 +70,7 @@ impl Cluster {
             recovered_without: None,
             metadata: None,
             members: Vec::new(),
+            migration_reason: None,
         }
     }
 
@@ -132,6 +136,10 @@ impl Cluster {
     pub(super) fn set_metadata(&mut self, metadata: Option<Metadata>) -> bool {
         let has_changed = metadata != self.metadata;
         if has_changed {
+            let level = |metadata: &Option<Metadata>| metadata.as_ref().map_or(0, |it| it.cluster.level);
+            if level(&self.metadata) < MIN_LEVEL && level(&metadata) >= MIN_LEVEL {
+                self.io.migration_step("metadata");
+            }
             if let (Some(bootstrap), Some(metadata)) = (&mut self.bootstrap, &metadata) {
                 bootstrap.set_metadata(metadata.clone());
             }
@@ -316,7 +324,11 @@ impl Cluster {
 
     pub(super) fn record_saved(&mut self, name: &str) {
         if let Some(bootstrap) = &mut self.bootstrap {
+            let was_waiting = bootstrap.awaits_migration();
             let actions = bootstrap.saved(name);
+            if was_waiting && !bootstrap.awaits_migration() {
+                self.io.migration_step("saved");
+            }
             self.execute_actions(actions);
         }
     }
@@ -341,7 +353,7 @@ impl Cluster {
 
     /// MEM-6: records the next format level in the data directory before any log uses it.
     pub(super) fn save_level(&mut self) {
-        let Some(level) = self.metadata().map(|metadata| metadata.cluster.next_level) else {
+        let Some(level) = self.metadata().filter(|_| !self.awaits_migration()).map(|it| it.cluster.next_level) else {
             return;
         };
         self.save_in_bootstrap(|bootstrap| bootstrap.save_level(level));
@@ -370,12 +382,7 @@ impl Cluster {
     fn execute_actions(&self, actions: Vec<Action>) {
         for action in actions {
             match action {
-                Action::Send(addr, message) => {
-                    let hello = self.peers.get(&addr).and_then(|peer| peer.hello.as_ref());
-                    if message.is_legacy() || hello.is_some_and(|hello| hello.has_release(0, 2)) {
-                        self.io.rpc.send(&addr, &self.bootstrap_frame(&message));
-                    }
-                }
+                Action::Send(addr, message) => self.io.rpc.send(&addr, &self.bootstrap_frame(&message)),
                 Action::Save(record) => self.io.save_record(record),
             }
         }

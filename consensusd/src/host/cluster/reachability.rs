@@ -74,6 +74,7 @@ impl Cluster {
             self.io.rpc.down_nodes().frame_received(addr);
         }
         self.peers.up(addr, peer);
+        self.exclude_older_peers(self.io.now());
     }
 
     pub(crate) fn disconnected(&mut self, addr: &str, reason: DownReason) {
@@ -315,7 +316,7 @@ mod tests {
 
     /// The hello of a node of [`formed`].
     fn member(id: u64, start: u128, addr: &str) -> PeerHello {
-        let mut hello = hello(addr, "0.2.0");
+        let mut hello = hello(addr, "0.4.0");
         hello.start = RandomId(start);
         hello.identity.id = Some(NodeId(id));
         hello.identity.name = format!("node{id}");

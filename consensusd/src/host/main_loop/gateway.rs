@@ -16,6 +16,7 @@ use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::members::{MembersAction, MembersRequest};
 use mareedb_ipc::wire::stable::partition::PartitionAction;
 use mareedb_ipc::wire::stable::two_phase::TxnId;
+use mareedb_ipc::world::min_level;
 use mareedb_ipc::{Gauge, RingError};
 use std::collections::BTreeMap;
 
@@ -119,10 +120,9 @@ impl Host {
     /// Whether a group accepts proposals. A quarantined replica does not: it produces no outcomes, and transfers
     /// leadership.
     fn accepts_proposals(&mut self, group: GroupId) -> bool {
-        let Node { cluster, tamperlock, .. } = &self.node;
-        self.mode.group_mut(group).is_some()
-            && tamperlock.quarantine(group).is_none()
-            && !tamperlock.awaits_first_leaf(cluster)
+        // MIG-3. A Raft leader checks the level of its group once it has applied its first entry.
+        let is_migrating = self.mode.validator_mut().is_some_and(|it| it.config().level() < min_level());
+        self.mode.group_mut(group).is_some() && self.node.tamperlock.quarantine(group).is_none() && !is_migrating
     }
 
     fn gateway_attached(&mut self, link: usize, attachment: u64) {

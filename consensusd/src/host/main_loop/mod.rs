@@ -225,6 +225,7 @@ impl Host {
             self.node.cluster.record_damaged(name);
         }
         self.node.cluster.start(records);
+        self.node.cluster.exclude_older_peers(self.node.io.now());
         self.node.io.status_page.set(Gauge::Ready, 1);
         // Start the existing replicas in this loop iteration.
         self.node.schedule.maintenance.expire();
@@ -301,10 +302,13 @@ impl Host {
 
     fn run_maintenance(&mut self, now: u64) {
         let Host { node, mode, announcer, .. } = self;
+        node.cluster.exclude_older_peers(now);
         node.cluster.tick_bootstrap(now);
         node.cluster.find_members(now);
         announcer.send_targets(&node.io, &mut node.cluster, &node.requests, now);
         match mode {
+            Mode::Raft(raft) if node.cluster.awaits_migration() => return raft.await_migration(node),
+            Mode::Bft(bft) if node.cluster.awaits_migration() => return bft.await_migration(node),
             Mode::Raft(raft) => raft.maintain(node, now),
             Mode::Bft(bft) => bft.maintain(node),
         }

@@ -38,7 +38,7 @@ impl Host {
         match message {
             PeerIn::Up { addr, peer } => {
                 if channel == PeerChannel::Peer {
-                    io.rpc.peer_up(&addr, &peer);
+                    io.rpc.peer_up(&addr);
                     cluster.connected(&addr, *peer);
                     schedule.ping.expire();
                     schedule.maintenance.expire();
@@ -61,6 +61,8 @@ impl Host {
                 PeerChannel::Bulk => io.rpc.bulk_down(&addr),
             },
             PeerIn::Unsent { addr } => io.rpc.fail_calls(&addr, channel),
+            // MIG-2
+            PeerIn::Frame { from, .. } if !cluster.accepts(&from) => cluster.record_caller(&from.identity, io.now()),
             PeerIn::Frame { from, frame } => match decode_record::<Frame>(&frame) {
                 Ok(frame) => self.admit_frame(&from, frame),
                 Err(error) => {

@@ -1,9 +1,10 @@
 //! Main loop tests, which hold the opposite ends of its rings.
 
 use super::*;
-use crate::bootstrap::{IDENTITY, Identity};
+use crate::bootstrap::{IDENTITY, Identity, encode_identity};
 use crate::testing::{self, END};
 use mareedb_ipc::testing::NodeInProcess;
+use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::storage::{FromStorage, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, RandomId, encode};
@@ -22,7 +23,7 @@ fn host(node: &NodeInProcess, name: &str) -> Host {
 pub(crate) fn first_member(node: &NodeInProcess) -> Node {
     let mut host = host(node, "node1");
     let identity = Identity { incarnation: RandomId(1), name: "node1".into(), formed: Some(testing::formed()) };
-    host.start_bootstrap(&[NodeRecord { name: IDENTITY.into(), value: encode(&identity).into() }]);
+    host.start_bootstrap(&[NodeRecord { name: IDENTITY.into(), value: encode_identity(&identity, LEVEL) }]);
     host.node
 }
 
@@ -62,7 +63,7 @@ async fn known_entries_are_applied_again_when_replicas_start() {
     let mut sender = storage.sender(Role::Consensus, Channel::Log(0));
     let identity =
         Identity { incarnation: RandomId(testing::ME.0.into()), name: "node2".into(), formed: Some(testing::formed()) };
-    let record = NodeRecord { name: IDENTITY.into(), value: encode(&identity).into() };
+    let record = NodeRecord { name: IDENTITY.into(), value: encode_identity(&identity, LEVEL) };
     host.hello();
     let mut applied = Vec::new();
     let deadline = rt::now() + TIMEOUT;

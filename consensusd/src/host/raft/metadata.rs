@@ -72,6 +72,8 @@ pub(crate) struct MetadataSync {
     read_at: Option<u64>,
     /// Whether any read has succeeded. Unlike `read_at`, a write does not reset this.
     was_read: bool,
+    /// Whether any read has ended, with whatever result.
+    was_attempted: bool,
     is_reading: bool,
     is_writing: bool,
 }
@@ -79,6 +81,10 @@ pub(crate) struct MetadataSync {
 impl MetadataSync {
     pub(super) fn read_at(&self) -> Option<u64> {
         self.read_at
+    }
+
+    pub(super) fn was_attempted(&self) -> bool {
+        self.was_attempted
     }
 
     pub(super) fn is_writing(&self) -> bool {
@@ -96,7 +102,7 @@ impl MetadataSync {
             // The metadata has been read, so a missing policy means that no records exist yet.
             view.access.get_or_insert_default();
         }
-        // A cluster of release 0.1 has no records, whereas an added node has yet to receive them.
+        // A new cluster has no records, whereas an added node has yet to receive them.
         view.has_metadata |= self.was_read && !view.is_missing_data;
     }
 
@@ -104,10 +110,13 @@ impl MetadataSync {
     pub(super) fn refresh(&mut self, io: &Io, groups: &Groups) {
         let meta = groups.get(META_GROUP);
         // Right after a restart, Raft's own state has no applied entry.
-        let Some(applied) = meta.and_then(Replica::applied) else {
-            return;
-        };
-        let applied = applied.index;
+        if let Some(applied) = meta.and_then(Replica::applied) {
+            self.read(io, applied.index);
+        }
+    }
+
+    /// Starts to read the metadata, unless it has been read at the index `applied` already.
+    pub(super) fn read(&mut self, io: &Io, applied: u64) {
         if self.is_reading || Some(applied) <= self.read_at {
             return;
         }
@@ -129,7 +138,7 @@ impl MetadataSync {
         metadata: Result<Option<Metadata>, String>,
         applied: u64,
     ) -> bool {
-        self.is_reading = false;
+        (self.is_reading, self.was_attempted) = (false, true);
         // A restarting replica briefly serves no reads.
         let Ok(metadata) =
             metadata.inspect_err(|reason| tracing::debug!(reason, "failed to read the cluster metadata"))
@@ -157,7 +166,9 @@ impl MetadataSync {
                 .collect()
         };
         let partitions = partitions_of(metadata.as_ref());
-        if partitions != partitions_of(cluster.metadata()) {
+        // MIG-1: a waiting node saves nothing. The earlier release has saved both records if it had them.
+        let may_save = !cluster.awaits_migration();
+        if may_save && partitions != partitions_of(cluster.metadata()) {
             io.save_record(NodeRecord { name: PARTITIONS.into(), value: encode(&partitions).into() });
         }
         let has_changed = cluster.set_metadata(metadata);
@@ -166,7 +177,9 @@ impl MetadataSync {
             schedule.view.expire();
         }
         if have_members_changed {
-            cluster.save_members();
+            if may_save {
+                cluster.save_members();
+            }
             cluster.forget_addresses();
             // Let all nodes show the new members and their lag immediately.
             schedule.ping.expire();
@@ -176,7 +189,7 @@ impl MetadataSync {
         has_changed
     }
 
-    /// Writes the initial metadata if this node leads. Release 0.1 nodes apply the records without interpreting them.
+    /// Writes the initial metadata if this node leads. The data of release 0.1 has none either.
     fn write_initial_metadata(&mut self, io: &Io, cluster: &Cluster, groups: &Groups) {
         let meta = groups.get(META_GROUP);
         let leads = meta.filter(|meta| meta.raft().leading_term().is_some());

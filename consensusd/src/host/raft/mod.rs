@@ -17,6 +17,8 @@ use crate::bootstrap::Action;
 use crate::gateway_replies::Call;
 use crate::group::Group;
 use crate::members::plan;
+use crate::messages::raft::Membership;
+use crate::migrate::{self, Electorate};
 use crate::partitions::leaders::Leaders;
 use crate::replica::tickets::Tickets;
 use crate::replica::{Replica, SnapshotSources};
@@ -28,10 +30,9 @@ use coordinator::{Coordinator, Round, is_coordinator, with_predecessor};
 use leadership::policy::LeaderPolicy;
 use leadership::{Leadership, LeadershipHandler};
 use mareedb_ipc::wire::gateway::FromConsensus;
-use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::stable::members::MembersError;
 use mareedb_ipc::wire::view::ClusterView;
-use mareedb_ipc::wire::{GroupId, META_GROUP, Revision};
+use mareedb_ipc::wire::{GroupId, META_GROUP, Revision, decode};
 use mareedb_planted::planted;
 use metadata::MetadataSync;
 use partitions::etcd::update_etcd_rules;
@@ -116,6 +117,20 @@ impl RaftMode {
         self.metadata.refresh(&node.io, &self.groups);
     }
 
+    /// Runs instead of [`RaftMode::maintain`] while this node's data is below the minimum format level. The members and
+    /// voters are those that storaged has applied.
+    pub(super) fn await_migration(&mut self, node: &mut Node) {
+        let applied = node.stored.get(META_GROUP).map(|meta| &meta.applied);
+        // A damaged replica cannot be read. It is rebuilt after the migration has started.
+        if let Some(at) = applied.and_then(|applied| applied.last_applied)
+            && !self.metadata.was_attempted()
+        {
+            return self.metadata.read(&node.io, at.index);
+        }
+        let members = applied.and_then(|applied| decode::<Membership>(&applied.membership.as_ref()?.1).ok());
+        node.cluster.try_migration(members.as_ref().map(Electorate::of_group));
+    }
+
     /// Runs the maintenance that depends on which replicas are in quarantine.
     pub(super) fn maintain_replicas(&mut self, node: &Node, now: u64) {
         if node.tamperlock.any_quarantine().is_some() {
@@ -128,9 +143,9 @@ impl RaftMode {
 
     /// Runs the periodic work for this node's partitions.
     pub(super) fn tick_partitions(&mut self, node: &mut Node, now: u64) {
-        // MEM-6: below this format level, a member may not understand the report frame.
-        let has_level = node.cluster.metadata().is_some_and(|metadata| metadata.cluster.level >= PARTITION_LEVEL);
-        if !has_level && self.groups.partitions().next().is_none() {
+        if node.cluster.awaits_migration()
+            || node.cluster.metadata().is_none() && self.groups.partitions().next().is_none()
+        {
             return;
         }
         let RaftMode { groups, partitions, .. } = self;
@@ -159,8 +174,14 @@ impl RaftMode {
         if coordinator.is_changing() || coordinator.finish_joint_changes(io, groups, round) || sync.is_writing() {
             return;
         }
-        if let Some(next) = with_predecessor(cluster, metadata) {
+        if let Some(next) = migrate::raised(metadata).or_else(|| with_predecessor(cluster, metadata)) {
             return sync.write(io, groups, next.change(metadata), None);
+        }
+        // Without a majority, a step would fail, and be logged and repeated until the majority returns.
+        let has_majority = meta.is_some_and(|meta| meta.raft().has_contact());
+        planted!(RowsOutdated => let has_majority = true);
+        if has_majority {
+            coordinator.raise_levels(io, groups, metadata);
         }
         if let Some(txn) = coordinator.complete_meta_recovery(cluster, groups, round) {
             return sync.write(io, groups, txn, None);
@@ -176,9 +197,6 @@ impl RaftMode {
                 None => return,
             }
         }
-        // Without a majority, each of the following steps would fail, and be logged and repeated until it returns.
-        let has_majority = meta.is_some_and(|meta| meta.raft().has_contact());
-        planted!(RowsOutdated => let has_majority = true);
         if !has_majority {
             return;
         }
@@ -186,7 +204,6 @@ impl RaftMode {
         if let Some(next) = next.or_else(|| coordinator.partitions.plan(io, groups, leaders, round)) {
             return sync.write(io, groups, next.change(metadata), None);
         }
-        coordinator.raise_levels(io, groups, metadata);
         let policy = LeaderPolicy::new(io, cluster, health, tamperlock, groups);
         coordinator.change_groups(io, groups, LeadershipHandler { leadership, policy }, round);
         coordinator.partitions.send_steps(io, groups, leaders, round);
@@ -226,7 +243,12 @@ impl RaftMode {
             RaftEvent::MembersChanged { group, has_changed } => {
                 self.coordinator.members_changed(schedule, group, has_changed)
             }
-            RaftEvent::LevelRaised { group, is_raised } => self.coordinator.level_raised(group, is_raised),
+            RaftEvent::LevelRaised { group, is_raised } => {
+                if is_raised {
+                    io.migration_step("group");
+                }
+                self.coordinator.level_raised(group, is_raised);
+            }
             RaftEvent::LeaderResponded(group, confirmed) => {
                 self.coordinator.partitions.leader_responded(schedule, group, confirmed)
             }

@@ -47,7 +47,7 @@ impl PlacementHandler<'_> {
             return;
         };
         if self.groups.registered(META_GROUP).is_none() {
-            self.start_stored_replicas(me, now);
+            self.start_stored_replicas(me);
         }
         let is_initial_member = self.cluster.bootstrap().is_some_and(Bootstrap::is_initial_member);
         let first = InitialCluster::replica(FIRST_DATA_GROUP, me);
@@ -96,12 +96,8 @@ impl PlacementHandler<'_> {
         }
     }
 
-    fn start_stored_replicas(&mut self, me: NodeId, now: u64) {
+    fn start_stored_replicas(&mut self, me: NodeId) {
         let first = InitialCluster::replica(FIRST_DATA_GROUP, me);
-        let is_new = self.stored.get(FIRST_DATA_GROUP).is_none() && !self.stored.is_dropped(first);
-        if is_new && self.cluster.bootstrap().is_some_and(Bootstrap::is_initial_member) {
-            self.tamperlock.await_first_leaf(now);
-        }
         // A replica without a log may still be cloned from its parent.
         let stored = self
             .stored
@@ -149,7 +145,7 @@ impl PlacementHandler<'_> {
 
     fn register_and_start_replica(&mut self, group: GroupId, replica: ReplicaId, parent: Option<GroupId>) {
         self.groups.register(group, replica);
-        self.stored.assign_shard(group, self.cluster.bootstrap().map_or(0, Bootstrap::saved_level));
+        self.stored.assign_shard(group);
         self.tamperlock.add_chain(group);
         self.start_replica(group, parent);
     }
@@ -177,7 +173,6 @@ impl PlacementHandler<'_> {
             is_initial_member: bootstrap.is_initial_member(),
             recovers: bootstrap.is_recovering() || is_sole_survivor(self.cluster, self.groups),
             takeover: self.takeovers.get(self.cluster, self.groups, group),
-            level: bootstrap.saved_level(),
             founder: bootstrap.is_founder(),
             state: self.stored.get(group).cloned(),
             generation,

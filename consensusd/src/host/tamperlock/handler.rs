@@ -11,7 +11,6 @@ use crate::rpc::frame::Frame;
 use crate::tamperlock::compare::{Comparison, compare};
 use crate::tamperlock::{Group, Tree};
 use mareedb_ipc::wire::gateway::FromConsensus;
-use mareedb_ipc::wire::stable::tamperlock::CHAIN_LEVEL;
 use mareedb_ipc::wire::tamperlock::{ChainStatus, Mismatch};
 use mareedb_ipc::wire::{GroupId, NodeId};
 use mareedb_ipc::world::wall_ms;
@@ -48,8 +47,7 @@ impl ChainHandler<'_> {
 
     /// Polls storaged when due, and evaluates newly received reports.
     pub(crate) fn monitor_chains(&mut self, now: u64) {
-        let bootstrap = self.cluster.bootstrap();
-        if bootstrap.is_none_or(|bootstrap| bootstrap.saved_level() < CHAIN_LEVEL) {
+        if self.cluster.formed().is_none() {
             // A removed node no longer has any information about the other replicas.
             if !std::mem::take(&mut self.tamperlock.sent).is_empty() {
                 self.io.replies.send(&FromConsensus::ChainsRetained(Vec::new()));

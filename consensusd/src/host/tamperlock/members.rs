@@ -10,7 +10,6 @@ use crate::replica::Replica;
 use crate::tamperlock::{Group, Member, seals};
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::hello::NodeIdentity;
-use mareedb_ipc::wire::stable::tamperlock::CHAIN_LEVEL;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId};
 use mareedb_planted::planted;
 use std::collections::BTreeMap;
@@ -106,9 +105,6 @@ impl TamperLock {
 
     /// Whether a node's replica must be confirmed by a seal before it can become a voter.
     pub(crate) fn awaits_seal(&self, cluster: &Cluster, groups: &Groups, group: GroupId, node: NodeId) -> bool {
-        if cluster.bootstrap().is_none_or(|it| it.saved_level() < CHAIN_LEVEL) {
-            return false;
-        }
         let is_awaited =
             |group: Group| seals::needs_confirmation(&self.without_stalled_reports(cluster, &group.members), node);
         self.io.now() < FIRST_REPORTS_MS

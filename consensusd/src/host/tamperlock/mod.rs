@@ -21,7 +21,7 @@ use crate::tamperlock::seals::SealAge;
 use calls::CALLS_MAX;
 use chain_monitor::ChainMonitor;
 use mareedb_ipc::wire::gateway::FromConsensus;
-use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, Quarantine};
+use mareedb_ipc::wire::stable::tamperlock::Quarantine;
 use mareedb_ipc::wire::tamperlock::{ChainStatus, ChainView};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId, ReplicaId};
 use rebuild::Rebuild;
@@ -36,10 +36,6 @@ const ASLEEP_POLL_MS: u64 = 60_000;
 const POLLS_ASLEEP: u32 = 3;
 /// Maximum number of chain views in one message to gatewayd.
 const VIEWS_MAX: usize = 64;
-/// Maximum time for which a new cluster holds back writes until its chain starts.
-const FIRST_LEAF_MS: u64 = 8_000;
-/// The shorter limit that applies while a member is down, since starting the chain requires all members.
-const FIRST_LEAF_WITHOUT_ALL_MS: u64 = 2_000;
 
 /// The TamperLock state of one group.
 #[derive(Default)]
@@ -83,8 +79,6 @@ pub(super) struct TamperLock {
     chains: BTreeMap<GroupId, Chain>,
     /// The groups whose local replica is in quarantine according to its last status.
     quarantined: BTreeSet<GroupId>,
-    /// When this process initialised the logs of a new cluster.
-    formed_at: Option<u64>,
     /// The source address of each node's reports. With a quarantined meta replica, there is no metadata to look it up
     /// in.
     addrs: BTreeMap<NodeId, String>,
@@ -101,7 +95,6 @@ impl TamperLock {
             io,
             chains: groups.map(|(group, _)| (group, Chain::default())).collect(),
             quarantined: BTreeSet::new(),
-            formed_at: None,
             addrs: BTreeMap::new(),
             sent: BTreeMap::new(),
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
@@ -144,11 +137,6 @@ impl TamperLock {
         if let Some(chain) = self.chains.get_mut(&group) {
             chain.monitor.learner_responded(node, replica);
         }
-    }
-
-    /// Starts holding back writes until the chain starts. Call this when initialising the logs of a new cluster.
-    pub(super) fn await_first_leaf(&mut self, now: u64) {
-        self.formed_at = Some(now);
     }
 
     /// The quarantine of this node's replica of a group.
@@ -229,34 +217,6 @@ impl TamperLock {
         let chains = self.chains.values();
         let mut reports = chains.filter_map(|chain| chain.monitor.last_report_of(node));
         reports.any(|report| !report.is_serving())
-    }
-
-    /// Whether this is a new cluster whose chain is about to start. Client writes wait, so that the chain covers them
-    /// all.
-    pub(super) fn awaits_first_leaf(&self, cluster: &Cluster) -> bool {
-        let data = self.chains.get(&FIRST_DATA_GROUP);
-        let has_started = data.is_some_and(|data| data.monitor.chain().is_some());
-        let Some(formed_at) = self.formed_at.filter(|_| !has_started) else {
-            return false;
-        };
-        let now = self.io.now();
-        let is_up = |addr: &String| cluster.peers.is_online(addr, now);
-        if now >= formed_at + FIRST_LEAF_MS
-            || now >= formed_at + FIRST_LEAF_WITHOUT_ALL_MS && !cluster.member_addrs().iter().all(is_up)
-        {
-            return false;
-        }
-        // If a node or data directory is from an earlier release, the chain starts when an operator finalizes the
-        // upgrade.
-        let is_old = |addr: &String| {
-            cluster.peers.get(addr).is_some_and(|peer| {
-                let (hello, report) = (peer.hello.as_ref(), peer.report.as_ref());
-                hello.is_some_and(|hello| !hello.has_release(0, 2))
-                    || report.is_some_and(|report| report.first_level < CHAIN_LEVEL)
-            })
-        };
-        let own = cluster.report();
-        own.is_none_or(|own| own.first_level >= CHAIN_LEVEL) && !cluster.member_addrs().iter().any(is_old)
     }
 
     /// Resends the chain views to a restarted gatewayd. They must precede the cluster view, or gatewayd would assume

@@ -16,6 +16,7 @@ use mareedb_ipc::wire::stable::members::{
     AUDIT_RECORD_PREFIX, Announcement, AuditRecord, ETCD_RECORD_KEY, POLICY_RECORD_KEY,
 };
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, ReplicaId, WireError, decode_first, encode};
+use mareedb_ipc::world::min_level;
 use mareedb_planted::planted;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -172,8 +173,8 @@ impl Metadata {
         let last = formed.members.iter().map(|member| member.id.0).max();
         let cluster = ClusterRecord {
             changes: 0,
-            level: 0,
-            next_level: 0,
+            level: min_level(),
+            next_level: min_level(),
             next_node: NodeId(last.unwrap_or_default() + 1),
             next_group: u32::try_from(InitialCluster::groups().len()).expect("the initial group count fits in u32"),
             next_replica: FIRST_REPLICA_NUMBER,

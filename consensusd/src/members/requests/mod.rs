@@ -18,7 +18,7 @@ const FREE_SPACE_RATIO: (u64, u64) = (13, 10);
 pub struct NewNode {
     /// The node's hello.
     pub hello: PeerHello,
-    /// The node's report. Release 0.1 nodes send none.
+    /// The node's report.
     pub report: Option<NodeReport>,
 }
 
@@ -42,27 +42,6 @@ pub(crate) fn unknown_member(name: &str) -> MembersError {
         format!("no member is called '{name}'"),
         "List the members with maree-db-cli cluster status.",
     )
-}
-
-/// Checks that the format level allows membership changes. Release 0.1 nodes would reject a new member.
-///
-/// `lost` is the name of the member that a new node replaces, or empty.
-fn check_level(metadata: &Metadata, lost: &str) -> Result<(), MembersError> {
-    if metadata.cluster.level > 0 {
-        return Ok(());
-    }
-    let finish = "Once all nodes run this release, run: maree-db-cli cluster finalize.";
-    Err(precondition_failed(
-        "the cluster's upgrade is not finalized, and release 0.1 does not support membership changes",
-        if lost.is_empty() {
-            finish.to_owned()
-        } else {
-            format!(
-                "First remove the lost member: maree-db-cli cluster remove-node {lost} --force. {finish} Then add \
-                 the new node without --replace."
-            )
-        },
-    ))
 }
 
 impl Add<'_> {
@@ -94,7 +73,6 @@ impl Add<'_> {
                  it, empty its data directory, start it, and then add it.",
             ));
         }
-        check_level(metadata, self.replaces)?;
         let report = new_node.report.as_ref();
         let known_level = report.map_or(0, |report| report.known_level);
         // A node that does not support the next level would keep the cluster from reaching it.
@@ -257,9 +235,7 @@ pub fn remove(
     if record.state == NodeState::Leaving && (record.is_lost || !force) {
         return Ok(None);
     }
-    if !force {
-        check_level(metadata, "")?;
-    }
+    if !force {}
     let stays = |(other, _): (&NodeId, &MemberRecord)| *other != id && metadata.stays_voter(*other);
     if !metadata.current_nodes().any(stays) {
         return Err(precondition_failed(

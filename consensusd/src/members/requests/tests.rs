@@ -70,12 +70,6 @@ fn node_that_cannot_join_is_rejected_with_a_remedy() {
     let mut member = new_node("node2");
     member.hello.identity.incarnation = RandomId(2);
     assert!(rejection(&metadata, &member, "").contains("already a member"));
-    let mut upgraded = metadata.clone();
-    upgraded.cluster.level = 0;
-    assert!(rejection(&upgraded, &new_node("node4"), "").contains("upgrade"));
-    // The lost node cannot confirm that it supports the format level, so it must be removed first.
-    let error = add(&upgraded, &new_node("node4"), "node3").unwrap_err();
-    assert!(error.remedy.contains("remove-node node3 --force"));
 }
 
 #[test]

@@ -32,6 +32,7 @@ use futures::{Stream, StreamExt};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Stamp, encode_command};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
+use mareedb_ipc::world::min_level;
 use mareedb_planted::planted;
 use pacer::Wave;
 use parking_lot::Mutex;
@@ -328,6 +329,12 @@ impl Proposals {
         if !self.write_first_entry().await {
             self.reject(batch, &ConsensusError::NotLeader { leader: None });
             return;
+        }
+        // MIG-3: the first entry has been applied, so the level is current.
+        let is_migrated = me.raft.holds().get().level >= min_level();
+        planted!(ServesBeforeRaise => let is_migrated = true);
+        if !is_migrated {
+            return self.reject(batch, &ConsensusError::NotReady);
         }
         let turn = match me.stamper.needs_tickets() {
             false => me.stamper.turn().await,

@@ -186,6 +186,8 @@ pub struct ClientSignature {
 /// - 4: [`PARTITION_LEVEL`].
 /// - 5: [`SCALE_LEVEL`] and [`TICKET_LEVEL`](super::ticket::TICKET_LEVEL).
 pub const LEVEL: u32 = 5;
+/// The lowest format level at which a group executes requests. Data below it is migrated when its cluster starts.
+pub const MIN_LEVEL: u32 = 5;
 /// The format level from which an etcd write may read and delete any number of keys, each etcd lease ends in its own
 /// revision, and the events of an etcd revision are in the order of its operations.
 pub const SCALE_LEVEL: u32 = 5;

@@ -18,21 +18,24 @@ pub struct PeerHello {
 }
 
 impl PeerHello {
-    /// Returns whether the sender runs release `major.minor` or later. Check this before sending a frame, query or call
-    /// that was introduced in that release, because older nodes drop it or close the stream.
-    pub fn has_release(&self, major: u64, minor: u64) -> bool {
-        is_at_least_release(&self.identity.version, major, minor)
+    /// Returns whether the sender runs a release or a later one. Check this before sending a frame, query or call that
+    /// was introduced in that release, because older nodes drop it or close the stream.
+    pub fn has_release(&self, release: (u64, u64)) -> bool {
+        is_at_least_release(&self.identity.version, release)
     }
 }
 
 /// Returns whether `version` is release `major.minor` or later.
-pub fn is_at_least_release(version: &str, major: u64, minor: u64) -> bool {
+pub fn is_at_least_release(version: &str, (major, minor): (u64, u64)) -> bool {
     let mut numbers = version.split('.').map(str::parse::<u64>);
     match (numbers.next(), numbers.next()) {
         (Some(Ok(actual_major)), Some(Ok(actual_minor))) => (actual_major, actual_minor) >= (major, minor),
         _ => false,
     }
 }
+
+/// The major and minor version of the oldest release with which this one exchanges frames.
+pub const OLDEST_PEER: (u64, u64) = (0, 4);
 
 /// The peer protocol version. Changing it would reject nodes of other releases, so gate new frames on
 /// [`PeerHello::has_release`] instead.
@@ -56,6 +59,11 @@ pub struct NodeIdentity {
     /// Version of the executable.
     pub version: String,
 }
+
+/// The code of the [`Reason`] for which a node with data of an earlier release does not start its replicas.
+pub const MIGRATION_WAITING: &str = "MIGRATION_WAITING";
+/// The code for a peer below [`OLDEST_PEER`], or a cluster below the minimum format level.
+pub const RELEASE_TOO_OLD: &str = "RELEASE_TOO_OLD";
 
 /// A reason with a code, for status and errors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,7 +95,7 @@ mod tests {
                 },
                 expected: None,
             }
-            .has_release(0, 2)
+            .has_release((0, 2))
         };
         assert!(has("0.2.0") && has("0.10.1") && has("1.0.0-rc.1"));
         assert!(!has("0.1.0") && !has("0.1.9") && !has("") && !has("new"));

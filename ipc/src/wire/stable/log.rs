@@ -4,9 +4,6 @@ use crate::wire::LogPosition;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The format level from which a node may have more than one log.
-pub const SHARD_LEVEL: u32 = 5;
-
 /// The payload of a Raft log entry. It is stored on disk and sent between nodes, so variants may only be appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EntryBody {

@@ -9,7 +9,7 @@
 mod before_level_5;
 mod etcd_at_level_4;
 
-use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, MONOTONIC_LEVEL, PARTITION_LEVEL, WATCH_LEVEL};
+use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, MIN_LEVEL, MONOTONIC_LEVEL, PARTITION_LEVEL, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::tamperlock::CHAIN_LEVEL;
 
 /// The old rules that apply at one format level. The default is level 0, at which every log starts.
@@ -27,6 +27,11 @@ impl Legacy {
     /// Returns whether raising the group to `level` ends an old rule, so that its state has to be converted.
     pub(super) fn ends_at(self, level: u32, rule: fn(Legacy) -> bool) -> bool {
         rule(self) && !rule(Legacy::at(level))
+    }
+
+    /// Below the minimum level, clients' reads wait until the group is migrated (MIG-3).
+    pub(super) fn awaits_migration(self) -> bool {
+        self.level < MIN_LEVEL
     }
 
     /// At level 0, large values stay in the tree, because release 0.1.0 has no value files.

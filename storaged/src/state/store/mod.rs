@@ -20,6 +20,7 @@ mod tampering;
 mod two_phase;
 pub(super) mod verify;
 
+use super::records::StateRecord;
 use super::error::StoreError;
 use super::manifest::Manifest;
 use super::options::StoreOptions;
@@ -215,6 +216,12 @@ impl Store {
     /// Returns a group's applied position.
     pub fn applied(&self, group: GroupId) -> Option<SnapshotMeta> {
         Some(self.replica(group).ok()?.applied())
+    }
+
+    /// Returns whether a group's replica has applied entries, but not yet the one that raises it to the minimum level.
+    pub fn awaits_migration(&self, group: GroupId) -> bool {
+        let is_old = |state: &StateRecord| state.legacy().awaits_migration() && state.meta.last_applied.is_some();
+        self.replica(group).is_ok_and(|replica| replica.with_state(is_old) && !replica.is_quarantined())
     }
 
     /// Returns the highest format level of any group.

@@ -21,6 +21,7 @@ impl Store {
     pub fn hold_status(&self, group: GroupId) -> HoldStatus {
         let Ok(replica) = self.replica(group) else { return HoldStatus::default() };
         replica.with_state(|state| HoldStatus {
+            level: state.level,
             clock: state.clock,
             count: state.holds.by_id.len() as u64,
             earliest_deadline: state.holds.records().map(|(_, hold)| hold.deadline).min(),

@@ -74,7 +74,7 @@ pub fn plan(seed: u64) -> Plan {
         think_ms: *rng.pick(&[60, 200, 500]),
         value_bytes: *rng.pick(&[0, 100, 2_000]),
         byte_ns: 0,
-        old: vec![false; NODES + spares],
+        migration: None,
         drift_ppm: (0..NODES).map(|_| rng.below(401).cast_signed() - 200).collect(),
         // A ring must be large enough for a block.
         ring_bytes: 256 << 10,

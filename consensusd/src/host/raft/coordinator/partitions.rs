@@ -21,7 +21,6 @@ use crate::rt;
 use bytes::Bytes;
 use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::peer::PeerChannel;
-use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::stable::members::MembersError;
 use mareedb_ipc::wire::stable::partition::{PartitionAction, SplitRejection};
 use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId, LogPosition, META_GROUP, NodeId, ReplicaId};
@@ -97,16 +96,6 @@ impl PartitionCoordinator {
         round: Round<'_>,
     ) -> Result<Decision, MembersError> {
         let Round { metadata, observed, me, now, .. } = round;
-        if metadata.cluster.next_level < PARTITION_LEVEL {
-            let remedy = "Once all nodes are online and run this release, run: maree-db-cli cluster finalize.";
-            return Err(precondition_failed(
-                "partitions are not available until the cluster's upgrade is finalized",
-                remedy,
-            ));
-        }
-        if metadata.cluster.level < PARTITION_LEVEL {
-            return Ok(Decision::Wait("the upgrade to be finalized".into()));
-        }
         let mut rejections = self.rejected_splits.values();
         if let PartitionAction::Split { at } = action
             && let Some((_, reason, _)) = rejections.find(|(key, _, when)| key == at && *when >= since)
@@ -146,9 +135,6 @@ impl PartitionCoordinator {
     /// Returns the metadata with updated partition records, or `None` if no change is needed.
     pub(crate) fn plan(&mut self, io: &Io, groups: &Groups, leaders: &Leaders, round: Round<'_>) -> Option<Metadata> {
         let Round { metadata, observed, me, now, .. } = round;
-        if metadata.cluster.level < PARTITION_LEVEL {
-            return None;
-        }
         if let Some(placement) = agreed_settings(io, leaders, metadata).filter(|agreed| *agreed != metadata.placement) {
             tracing::info!(?placement, "applying new partition settings on which all members agree");
             return Some(Metadata { placement, ..metadata.clone() });

@@ -9,9 +9,9 @@ use crate::host::cluster::Cluster;
 use crate::host::groups::Groups;
 use crate::host::io::Io;
 use crate::host::tamperlock::TamperLock;
-use crate::members::plan::{next_level, nodes_without_saved_level};
+use crate::members::plan::nodes_without_saved_level;
 use crate::members::requests::{self, Add};
-use crate::members::{InitialCluster, Metadata, NodeState, Observation, Observations, announcements, voters};
+use crate::members::{InitialCluster, Metadata, NodeState, Observations, announcements, voters};
 use crate::partitions::leaders::Leaders;
 use crate::partitions::requests::Decision;
 use mareedb_ipc::Gauge;
@@ -21,29 +21,6 @@ use mareedb_ipc::wire::stable::members::{
 };
 use mareedb_ipc::wire::stable::partition::PartitionAction;
 use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, NodeId};
-
-/// Builds the error for a new cluster that has not yet reached the format level of its release.
-fn level_pending_error(metadata: &Metadata, observed: &Observations) -> MembersError {
-    let missing: Vec<&str> = nodes_without_saved_level(metadata, observed).collect();
-    if missing.is_empty() {
-        return not_ready("the cluster has just formed");
-    }
-    let reason =
-        format!("the cluster is waiting for {} before it enables the data format of this release", missing.join(", "));
-    let is_offline = |name: &&&str| {
-        let id = metadata.by_name(name).map(|(id, _)| id);
-        let observed = id.and_then(|id| observed.get(&id));
-        !observed.is_some_and(Observation::is_responsive)
-    };
-    match missing.iter().find(is_offline) {
-        Some(name) => MembersError::new(
-            MembersErrorKind::NotReady,
-            reason,
-            format!("Start {name}. If it is permanently lost, run: maree-db-cli cluster remove-node {name} --force."),
-        ),
-        None => not_ready(&reason),
-    }
-}
 
 /// The result of evaluating a pending request.
 enum Evaluation {
@@ -107,17 +84,6 @@ impl RequestHandler<'_> {
         let Round { metadata, observed, now, .. } = round;
         let voters = self.groups.voters();
         let action = &pending.request.action;
-        // A new cluster raises its format level by itself in its first second, so there is no upgrade to finalize.
-        let waits = matches!(
-            action,
-            MembersAction::Add { .. } | MembersAction::Remove { force: false, .. } | MembersAction::Partition(_)
-        );
-        if waits && metadata.cluster.level < next_level(metadata, observed) {
-            if now < pending.deadline {
-                return Evaluation::Wait;
-            }
-            return Evaluation::Reply(Err(level_pending_error(metadata, observed)));
-        }
         let changed = match action {
             MembersAction::Jobs => return Evaluation::Reply(Ok(())),
             MembersAction::Partition(action) => {

@@ -6,11 +6,11 @@ use crate::host::io::Io;
 use crate::messages::partition_report::{EtcdLimits, EtcdSettings};
 use mareedb_ipc::wire::ETCD_GROUP;
 use mareedb_ipc::wire::partition::PartitionState;
-use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, Rules};
+use mareedb_ipc::wire::stable::command::{MIN_LEVEL, Rules};
 
 /// Whether a group may be announced. A new etcd group rejects writes until its leader has raised its format level.
 pub(super) fn is_usable(state: &PartitionState) -> bool {
-    !state.group.is_etcd() || state.level >= ETCD_LEVEL
+    !state.group.is_etcd() || state.level >= MIN_LEVEL
 }
 
 /// Returns the etcd settings in this node's configuration, or `None` if it does not serve that API.

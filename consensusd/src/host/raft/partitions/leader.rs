@@ -16,10 +16,9 @@ use crate::rt;
 use crate::storage::log_link::LogLink;
 use bytes::Bytes;
 use mareedb_ipc::wire::partition::PartitionState;
-use mareedb_ipc::wire::stable::command::{Command, Outcome};
+use mareedb_ipc::wire::stable::command::{Command, MIN_LEVEL, Outcome};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest};
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, Split};
-use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{GroupId, META_GROUP, encode};
 use mareedb_planted::planted;
@@ -95,10 +94,10 @@ fn is_too_large(state: &PartitionState, split_bytes: u64) -> bool {
 
 /// PART-6: returns whether a command makes a partition take its revisions from tickets, which must then exceed the
 /// revisions that it has taken from its leaders' clocks.
-fn needs_ticket(metadata: &Metadata, state: &PartitionState, command: &Command) -> bool {
+fn needs_ticket(state: &PartitionState, command: &Command) -> bool {
     let is_split = !state.range.start.is_empty() || !state.range.end.is_empty();
     match command {
-        _ if metadata.cluster.level.max(state.level) < TICKET_LEVEL || state.ticket_clock.is_some() => false,
+        _ if state.ticket_clock.is_some() => false,
         Command::BeginSplit(_) => true,
         Command::Raise { .. } => is_split,
         _ => false,
@@ -156,7 +155,10 @@ pub(super) struct LeaderHandler<'a> {
 
 impl LeaderHandler<'_> {
     pub(super) fn lead(&self, tasks: &mut LeaderTasks, now: u64) {
-        let Some(metadata) = self.cluster.metadata().filter(|metadata| !metadata.partitions.is_empty()) else {
+        // A migration raises the level in the metadata first, and a partition's first task is to follow it.
+        let Some(metadata) =
+            self.cluster.metadata().filter(|it| !it.partitions.is_empty() && it.cluster.level >= MIN_LEVEL)
+        else {
             return;
         };
         let children: BTreeMap<_, _> = metadata
@@ -187,7 +189,7 @@ impl LeaderHandler<'_> {
             let is_measured = led.measurement.as_ref().is_some_and(is_current);
             if let Some(command) = self.urgent_command(metadata, replica, state, children.get(&group).copied()) {
                 tasks.busy.insert(group);
-                self.propose_for(replica, needs_ticket(metadata, state, &command), command);
+                self.propose_for(replica, needs_ticket(state, &command), command);
             } else if may_transfer
                 && !state.is_splitting
                 && metadata

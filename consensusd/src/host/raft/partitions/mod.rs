@@ -185,6 +185,11 @@ impl Partitions {
                 self.highest_revision = tickets.highest();
                 let before =
                     std::mem::replace(&mut self.states, states.into_iter().map(|state| (state.group, state)).collect());
+                let was_old =
+                    |state: &PartitionState| before.get(&state.group).is_some_and(|it| it.level < state.level);
+                if self.states.values().any(was_old) {
+                    io.migration_step("partition");
+                }
                 let phase =
                     |state: &PartitionState| (state.group, state.last_split, state.is_splitting, is_usable(state));
                 if !before.values().map(phase).eq(self.states.values().map(phase)) {

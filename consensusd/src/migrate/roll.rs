@@ -1,0 +1,169 @@
+//! Decides whether a node may start its migration, from the releases that the other members run.
+
+use crate::bft_types::config::ClusterConfig;
+use crate::members::Member;
+use crate::messages::raft::Membership;
+use mareedb_ipc::wire::NodeId;
+use mareedb_ipc::wire::stable::hello::{MIGRATION_WAITING, Reason};
+use mareedb_planted::planted;
+use std::collections::BTreeSet;
+
+/// What a waiting node knows about a member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Presence {
+    /// The first attempt to connect has not ended yet.
+    Unknown,
+    /// The member cannot be reached.
+    Unreachable,
+    /// The member runs this earlier release.
+    Older(String),
+    /// The member runs a release that migrates.
+    Upgraded,
+    /// The member also reports that it has started its migration.
+    Migrated,
+}
+
+/// A member with its presence.
+#[derive(Clone, Debug)]
+pub struct Attendee {
+    /// The member's id.
+    pub id: NodeId,
+    /// The member's name.
+    pub name: String,
+    /// What is known about it.
+    pub presence: Presence,
+}
+
+/// The sets of voters, each with the size of its quorum. Raft has two sets while its voters change.
+#[derive(Clone, Debug)]
+pub struct Electorate(Vec<(BTreeSet<NodeId>, usize)>);
+
+impl Electorate {
+    /// Returns the voters of a Raft group.
+    pub fn of_group(members: &Membership) -> Electorate {
+        let nodes =
+            |voters: &BTreeSet<_>| voters.iter().filter_map(|it| Some(members.locations.get(it)?.node)).collect();
+        Electorate(members.voters.iter().map(|voters| (nodes(voters), voters.len() / 2 + 1)).collect())
+    }
+
+    /// Returns the validators of a cluster in BFT mode.
+    pub fn of_validators(config: &ClusterConfig) -> Electorate {
+        Electorate(vec![(config.validators().collect(), config.quorum())])
+    }
+
+    /// Returns the voters of a cluster that has committed nothing yet.
+    pub fn of_initial(members: &[Member]) -> Electorate {
+        Electorate(vec![(members.iter().map(|member| member.id).collect(), members.len() / 2 + 1)])
+    }
+
+    /// Returns how many more voters a quorum needs.
+    fn shortfall(&self, present: &BTreeSet<NodeId>) -> usize {
+        let missing = self.0.iter().map(|(voters, quorum)| quorum.saturating_sub(voters.intersection(present).count()));
+        missing.max().unwrap_or(0)
+    }
+
+    fn contains(&self, node: NodeId) -> bool {
+        self.0.iter().any(|(voters, _)| voters.contains(&node))
+    }
+}
+
+/// What a waiting node knows about its cluster.
+pub struct Roll {
+    /// The format level of this node's data.
+    pub level: u32,
+    /// The voters according to this node's data, which may be outdated.
+    pub electorate: Electorate,
+    /// The members, including this node.
+    pub attendees: Vec<Attendee>,
+}
+
+impl Roll {
+    /// MIG-1: the migration starts once a quorum runs this release and no reachable member runs an older one.
+    ///
+    /// A member that has started proves that there was such a quorum. A node that has missed changes of the voters
+    /// could not find one otherwise.
+    ///
+    /// # Errors
+    /// Returns what the node is waiting for, and what the operator must do.
+    pub fn decide(&self) -> Result<(), Reason> {
+        let having = |wanted: fn(&Presence) -> bool| self.attendees.iter().filter(move |it| wanted(&it.presence));
+        let older = self.attendees.iter().filter_map(|it| match &it.presence {
+            Presence::Older(version) => Some(format!("{} ({version})", it.name)),
+            _ => None,
+        });
+        let older: Vec<String> = older.collect();
+        planted!(MigratesBesideOlder => let older: Vec<String> = Vec::new());
+        if !older.is_empty() {
+            return Err(self.waiting(&format!("Upgrade or stop {}", older.join(", "))));
+        }
+        if having(|it| *it == Presence::Unknown).next().is_some() {
+            return Err(self.waiting("It is still connecting to the other members"));
+        }
+        let present = having(|it| matches!(it, Presence::Upgraded | Presence::Migrated)).map(|it| it.id).collect();
+        let shortfall = self.electorate.shortfall(&present);
+        planted!(MigratesWithoutQuorum => let shortfall = 0);
+        if shortfall == 0 || having(|it| *it == Presence::Migrated).next().is_some() {
+            return Ok(());
+        }
+        let absent = having(|it| *it == Presence::Unreachable).filter(|it| self.electorate.contains(it.id));
+        let absent: Vec<&str> = absent.map(|it| it.name.as_str()).collect();
+        Err(self.waiting(&format!("Start at least {shortfall} of these with this release: {}", absent.join(", "))))
+    }
+
+    fn waiting(&self, action: &str) -> Reason {
+        Reason {
+            code: MIGRATION_WAITING.into(),
+            message: format!(
+                "this node's data has format level {}, and is migrated once a quorum runs this release and no \
+                 reachable member runs an older one. {action}. Nothing has been changed, so you can still return this \
+                 node to its earlier release",
+                self.level
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Presence::{Migrated, Unknown, Unreachable, Upgraded};
+
+    fn decide(sets: &[(&[u64], usize)], presences: &[Presence]) -> Result<(), String> {
+        let sets = sets.iter().map(|(nodes, quorum)| (nodes.iter().copied().map(NodeId).collect(), *quorum));
+        let attendee = |(id, presence): (u64, &Presence)| Attendee {
+            id: NodeId(id),
+            name: format!("node{id}"),
+            presence: presence.clone(),
+        };
+        let attendees = (1..).zip(presences).map(attendee).collect();
+        Roll { level: 3, electorate: Electorate(sets.collect()), attendees }.decide().map_err(|reason| reason.message)
+    }
+
+    const THREE: [(&[u64], usize); 1] = [(&[1, 2, 3], 2)];
+
+    #[test]
+    fn mig_1_a_quorum_of_each_set_of_voters_is_needed() {
+        let alone = decide(&THREE, &[Upgraded, Unreachable, Unreachable, Unreachable]).expect_err("MIG-1");
+        assert!(alone.contains("at least 1 of these with this release: node2, node3."), "{alone}");
+        assert!(decide(&THREE, &[Upgraded, Unreachable, Unreachable, Upgraded]).is_err(), "node4 has no vote");
+        assert_eq!(decide(&THREE, &[Upgraded, Unreachable, Upgraded]), Ok(()));
+        let joint: [(&[u64], usize); 2] = [THREE[0], (&[1, 3, 4], 2)];
+        assert!(decide(&joint, &[Upgraded, Upgraded, Unreachable, Unreachable]).is_err());
+        assert_eq!(decide(&joint, &[Upgraded, Upgraded, Unreachable, Upgraded]), Ok(()));
+    }
+
+    #[test]
+    fn mig_1_any_reachable_older_member_prevents_the_migration() {
+        let older = || Presence::Older("0.3.0".into());
+        for other in [Upgraded, Migrated] {
+            let reason = decide(&THREE, &[Upgraded, other, Upgraded, older()]).expect_err("MIG-1");
+            assert!(reason.contains("Upgrade or stop node4 (0.3.0)."), "{reason}");
+        }
+        assert!(decide(&THREE, &[Upgraded, Upgraded, Unknown]).is_err(), "node3 may turn out to be older");
+    }
+
+    #[test]
+    fn a_node_with_outdated_voters_follows_a_member_that_has_started() {
+        assert_eq!(decide(&THREE, &[Upgraded, Unreachable, Unreachable, Migrated]), Ok(()));
+    }
+}

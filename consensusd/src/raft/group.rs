@@ -381,12 +381,15 @@ impl Raft {
         install: RandomId,
         meta: &SnapshotMeta,
     ) -> Result<Vote, String> {
-        let leader = to_vote(leader).map_err(|error| text(&error))?;
+        let vote = to_vote(leader).map_err(|error| text(&error))?;
         let snapshot = SnapshotOf::<C, SnapshotHandle> {
             meta: to_snapshot_meta(meta).map_err(|error| text(&error))?,
             snapshot: SnapshotHandle::Received(install),
         };
-        let installed = self.inner.install_full_snapshot(leader, snapshot).await;
+        if let Some(last) = meta.last_applied {
+            self.truncate_conflicts(leader, last).await?;
+        }
+        let installed = self.inner.install_full_snapshot(vote, snapshot).await;
         let installed = installed.map_err(|error| text(&error))?;
         Ok(from_vote(&installed.vote))
     }

@@ -8,6 +8,7 @@
 
 mod append_stream;
 pub mod catch_up;
+mod conflicts;
 mod convert;
 mod group;
 pub mod last_contact;

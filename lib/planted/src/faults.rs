@@ -142,6 +142,12 @@ faults! {
     PreviousReportCounts,
     /// A rejected seal proposal doubles the pause before the next one (LIVE-10).
     RejectedSealsCount,
+    /// An entry that differs from a snapshot's last entry is still in the log when the snapshot is installed (RAFT-9).
+    ConflictKept,
+    /// Entries of a later term than a snapshot's are still in the log when the snapshot is installed (RAFT-9).
+    LaterTermKept,
+    /// storaged does not log a snapshot installation that a crash has interrupted (RAFT-10).
+    InstallUnlogged,
 
     // The tests of a crate plant these faults for a thread.
     /// Metadata records are written without checking for concurrent changes (MEM-3).

@@ -10,6 +10,7 @@ use crate::migration;
 use crate::network::{ConnectionKey, Network};
 use crate::node::Node;
 use crate::plan::{Plan, addr};
+use crate::snapshots::Stage;
 use crate::{consensus, gateway, nemesis, storage};
 use bytes::Bytes;
 use mareedb_consensusd::host::Host;
@@ -60,6 +61,8 @@ pub struct Cluster {
     pub loses_chain_reports: Cell<Option<(usize, GroupId)>>,
     /// The nodes that neither send nor receive requests of the meta group.
     pub without_meta_group: RefCell<Vec<usize>>,
+    /// The control that a script of [`crate::snapshots`] has over the first data group.
+    pub stage: Stage,
     rng: RefCell<Random>,
 }
 
@@ -102,6 +105,7 @@ impl Cluster {
             needs_seal: Cell::new(false),
             loses_chain_reports: Cell::new(None),
             without_meta_group: RefCell::default(),
+            stage: Stage::default(),
             rng: RefCell::new(Random::of(seed, 4)),
             plan,
         })
@@ -532,6 +536,7 @@ impl Cluster {
             self.report(checked);
         }
         for replica in host.replicas() {
+            self.stage.observe(number, replica);
             let Some(term) = replica.raft().leading_term() else {
                 continue;
             };

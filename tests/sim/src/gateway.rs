@@ -149,6 +149,7 @@ fn turn(cluster: &Rc<Cluster>, number: usize, rings: &mut Rings) -> Result<bool,
             if !idle_partitions::is_lost_report(cluster, number, &frame)
                 && !migration::is_unknown_frame(cluster, number, &frame)
                 && !missed_split::is_lost(cluster, number, &addr, &frame)
+                && !cluster.stage.is_lost(cluster, number, &addr, &frame)
             {
                 send_or_report(cluster, number, addr, bulk, frame);
             }

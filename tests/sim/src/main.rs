@@ -37,13 +37,14 @@ mod recorded;
 mod recount;
 mod run;
 mod search;
+mod snapshots;
 mod storage;
 mod summary;
 mod tamper;
 mod trace;
 
 use crate::plan::Plan;
-use crate::planted::{requires_bft, requires_partitions, requires_transactions, simulated_faults};
+use crate::planted::{requires_bft, requires_partitions, requires_snapshots, requires_transactions, simulated_faults};
 use crate::run::{Options, Report, run};
 use crate::summary::Summary;
 use clap::Parser;
@@ -76,6 +77,9 @@ struct Arguments {
     /// Like --partitions, but in short runs with many transactions across partitions. Implied by their planted faults.
     #[arg(long, conflicts_with_all = ["bft", "etcd"])]
     transactions: bool,
+    /// Stage snapshots that conflict with a follower's log, instead of random faults. Implied by their planted faults.
+    #[arg(long, conflicts_with_all = ["bft", "partitions", "etcd", "transactions"])]
+    snapshots: bool,
     /// Number of seeds that run concurrently. The default is the number of processors.
     #[arg(long)]
     jobs: Option<NonZeroUsize>,
@@ -114,6 +118,7 @@ impl Arguments {
             partitions: self.partitions || planted.is_some_and(requires_partitions),
             etcd: self.etcd,
             transactions: self.transactions || planted.is_some_and(requires_transactions),
+            snapshots: self.snapshots || planted.is_some_and(requires_snapshots),
             verbose: self.verbose,
             dir: self.dir.clone(),
             cancelled: Arc::default(),

@@ -5,6 +5,7 @@ use crate::bft::Faulty;
 use crate::discovery;
 use crate::early_loss::EarlyLoss;
 use crate::partitions::Partitioned;
+use crate::snapshots::Schedule;
 use mareedb_config::Config;
 use mareedb_consensusd::bft::byzantine::Misbehaviour;
 use mareedb_history::Random;
@@ -197,6 +198,8 @@ pub struct Plan {
     pub bft: Option<Faulty>,
     /// The partition settings, if partitions are split and moved. See [`crate::partitions`].
     pub partitions: Option<Partitioned>,
+    /// The snapshot installation that is staged, if any. See [`crate::snapshots`].
+    pub snapshot: Option<Schedule>,
 }
 
 impl Plan {
@@ -233,6 +236,7 @@ impl Plan {
             nodes,
             bft: None,
             partitions: None,
+            snapshot: None,
             spares,
             ends_with_unknown_leader: spares > 0 && Random::of(seed, 25).chance(100),
             honest: chains.chance(300).then(|| chains.index(nodes)),

@@ -3,6 +3,7 @@
 
 use crate::checks::Violation;
 use crate::plan::{Kind, Plan};
+use crate::snapshots::{Conflict, Crash};
 use mareedb_consensusd::bft::byzantine::Misbehaviour;
 use mareedb_planted::Fault;
 
@@ -92,6 +93,10 @@ pub fn symptoms(fault: Fault) -> &'static [&'static str] {
         Fault::PreviousReportCounts => &["TL-3"],
         Fault::RejectedSealsCount => &["LIVE-10"],
         Fault::KeysNotInherited => &["ONCE-1"],
+        // The Raft library's debug assertions fail before the script can check the log.
+        Fault::ConflictKept => &["RAFT-9", "committed log should never be truncated"],
+        Fault::LaterTermKept => &["RAFT-9", "Some(upto) > self.last()"],
+        Fault::InstallUnlogged => &["RAFT-10"],
         // The partition is permanently leaderless.
         Fault::DropsUnconfirmed | Fault::FinishedSplitIgnored => &["LIVE"],
         Fault::RetryIgnoresHold => &["ONCE-1"],
@@ -156,6 +161,11 @@ pub fn requires_transactions(fault: Fault) -> bool {
     BREAKS_ATOMICITY.contains(&fault) || NEEDS_HAZARD.contains(&fault)
 }
 
+/// Returns whether a planted fault needs a staged snapshot.
+pub fn requires_snapshots(fault: Fault) -> bool {
+    matches!(fault, Fault::ConflictKept | Fault::LaterTermKept | Fault::InstallUnlogged)
+}
+
 /// Returns whether a run with this plan can detect a fault. For example, some faults need membership changes or
 /// tampered replicas.
 pub fn can_detect(fault: Fault, plan: &Plan) -> bool {
@@ -168,6 +178,9 @@ pub fn can_detect(fault: Fault, plan: &Plan) -> bool {
         | Fault::RejectedSealsCount => plan.partitions.is_some_and(|it| it.spreads) && plan.machines() > 3,
         Fault::SplitUnfrozen => plan.think_ms <= 150 && plan.write_us >= 2_000,
         Fault::FinishedSplitIgnored => plan.stages_missed_split(),
+        Fault::ConflictKept => plan.snapshot.is_some_and(|it| it.conflict == Conflict::AfterMembership),
+        Fault::LaterTermKept => plan.snapshot.is_some_and(|it| it.conflict == Conflict::LaterTerm),
+        Fault::InstallUnlogged => plan.snapshot.is_some_and(|it| it.crash == Crash::Node),
         Fault::NotAsked => plan.kinds == [Kind::OldDisk],
         // The height must still be undecided when the node restarts.
         Fault::SentBeforeDurable => plan.kinds.contains(&Kind::Nodes) && plan.write_us > 10_000,

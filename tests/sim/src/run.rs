@@ -8,7 +8,8 @@ use crate::executor::{Executor, Panicked};
 use crate::node::Node;
 use crate::plan::Plan;
 use crate::{
-    bft, holds, idle_partitions, missed_split, nemesis, operator, panics, partitions, rebuilds, tamper, trace,
+    bft, holds, idle_partitions, missed_split, nemesis, operator, panics, partitions, rebuilds, snapshots, tamper,
+    trace,
 };
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::view::ClusterView;
@@ -65,6 +66,8 @@ pub struct Options {
     pub etcd: bool,
     /// Whether the run concentrates on transactions across partitions.
     pub transactions: bool,
+    /// Whether the run stages a snapshot that conflicts with a follower's log.
+    pub snapshots: bool,
     /// Whether events are printed as they occur.
     pub verbose: bool,
     /// The directory for the trees. The default is `/dev/shm` if it exists.
@@ -79,6 +82,7 @@ impl Options {
         match (self.bft, self.partitions) {
             (true, _) => " --bft",
             _ if self.transactions => " --transactions",
+            _ if self.snapshots => " --snapshots",
             _ if self.etcd => " --etcd",
             (_, true) => " --partitions",
             _ => "",
@@ -91,6 +95,8 @@ impl Options {
             bft::plan(seed)
         } else if self.transactions {
             partitions::plan_with_transactions(seed)
+        } else if self.snapshots {
+            snapshots::plan(seed)
         } else if self.etcd {
             partitions::plan_with_etcd(seed)
         } else if self.partitions {
@@ -234,6 +240,9 @@ impl Run {
         }
         if cluster.plan.stages_missed_split() && !self.is_violated() {
             missed_split::check(cluster, self.seed)?;
+        }
+        if let Some(schedule) = cluster.plan.snapshot.filter(|_| !self.is_violated()) {
+            snapshots::check(cluster, schedule)?;
         }
         if self.is_violated() {
             return Ok(());

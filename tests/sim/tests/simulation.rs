@@ -84,6 +84,11 @@ fn the_etcd_group_forms_and_converges() -> Result<(), Failed> {
     simulate(&["--etcd", "--seeds", "0"])
 }
 
+/// RAFT-9, RAFT-10: these seeds stage both kinds of conflict with each kind of crash.
+fn a_snapshot_replaces_a_conflicting_log() -> Result<(), Failed> {
+    simulate(&["--snapshots", "--seeds", "0..8"])
+}
+
 fn planted_fault_is_detected(fault: &str, seed: &str) -> Result<(), Failed> {
     // Print the hint first, so that it also appears if the run exceeds its time limit.
     eprintln!("Any change to a daemon can change what a seed does. To search for a new one, run:");
@@ -105,6 +110,7 @@ fn main() {
         ),
         Trial::test("transactions_across_partitions_are_serializable", transactions_across_partitions_are_serializable),
         Trial::test("the_etcd_group_forms_and_converges", the_etcd_group_forms_and_converges),
+        Trial::test("a_snapshot_replaces_a_conflicting_log", a_snapshot_replaces_a_conflicting_log),
     ];
     for line in include_str!("../planted-seeds.txt").lines() {
         let (fault, seed) = line.split_once(' ').expect("each line has a fault and a seed");

@@ -197,9 +197,11 @@ impl<W: BatchWriter> ShardLoop<W> {
         }
     }
 
-    /// Logs installed snapshots that a crash left unrecorded. The other possible cause, a missing end of the log, was
-    /// ruled out before the log was sealed (LOG-10).
+    /// RAFT-10: logs installed snapshots that a crash left unrecorded, so that consensusd never starts from a log that
+    /// is behind the state or conflicts with it. The other possible cause, a missing end of the log, was ruled out
+    /// before the log was sealed (LOG-10).
     fn complete_installs(&mut self) {
+        planted!(InstallUnlogged => return);
         let log = self.log.lock();
         for (&group, _) in log.index.replicas() {
             if let Some(meta) = self.store.persisted(group)

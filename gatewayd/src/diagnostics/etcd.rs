@@ -43,7 +43,7 @@ pub(super) fn status(input: &DiagnosticInput<'_>, view: &ClusterView) -> Option<
         (None, _) => (EtcdApiState::Starting, "starting".to_owned()),
         _ if !is_enabled => (EtcdApiState::Disabled, "disabled on all members".to_owned()),
         (_, None) => (EtcdApiState::NoLeader, "no leader".to_owned()),
-        _ if usage.as_ref().is_some_and(is_restoring) => {
+        _ if usage.is_some_and(|usage| usage.restoring) => {
             (EtcdApiState::Starting, "not served until the import or restore completes".to_owned())
         }
         _ if input.awaits_etcd_data && usage.is_none_or(|usage| usage.revision <= 1) => {
@@ -62,7 +62,7 @@ pub(super) fn status(input: &DiagnosticInput<'_>, view: &ClusterView) -> Option<
 pub(super) fn notices(input: &DiagnosticInput<'_>, view: &ClusterView, status: &v1::EtcdStatus) -> Vec<v1::Reason> {
     let not_served = (status.state == EtcdApiState::NeedsUpgrade.as_str()).then(|| not_served(view));
     let history = view.members.iter().find_map(|member| history_grows(input.recent_stats(&member.name)?));
-    let restoring = status.usage.filter(is_restoring).map(|_| restoring());
+    let restoring = status.usage.filter(|usage| usage.restoring).map(|_| restoring());
     [not_served, restoring, status.usage.as_ref().and_then(quota_low), history].into_iter().flatten().collect()
 }
 
@@ -89,12 +89,6 @@ fn not_served(view: &ClusterView) -> v1::Reason {
         .with_summary("The etcd API is not served yet", sentence(message))
         .with_command(step, "maree-db-cli cluster finalize")
         .with_runbook("docs/members.md")
-}
-
-/// Release 0.3.0 does not report `restoring`. Any other write of a key advances the revision, but an import or restore
-/// does so only in its last step (ETCD-11).
-fn is_restoring(usage: &v1::EtcdUsage) -> bool {
-    usage.restoring || (usage.revision == 1 && usage.data_bytes > 0)
 }
 
 fn restoring() -> v1::Reason {

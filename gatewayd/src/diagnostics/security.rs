@@ -20,7 +20,7 @@ fn expiry(node: &str, certificate: &v1::NeededCertificate, now_ms: u64) -> Optio
     let left_ms = certificate.expires_unix_ms.saturating_sub(now_ms);
     let lifetime_ms = certificate.expires_unix_ms.saturating_sub(certificate.begins_unix_ms);
     let is_within = |(limit_ms, divisor): (u64, u64)| left_ms <= limit_ms.min(lifetime_ms / divisor);
-    if certificate.expires_unix_ms == 0 || !is_within(NOTICE) {
+    if !is_within(NOTICE) {
         return None;
     }
     let with_grace = "After expiry, clients reject the node. Other nodes accept it for another 30 days.";
@@ -60,10 +60,7 @@ fn expiry(node: &str, certificate: &v1::NeededCertificate, now_ms: u64) -> Optio
 
 /// Returns the findings for a node's certificates that expire soon.
 pub(crate) fn expiries(node: &str, report: &v1::Security, now_ms: u64) -> Vec<v1::Reason> {
-    // Release 0.2.0 reports only the earliest expiry.
-    let only = [v1::NeededCertificate { expires_unix_ms: report.certificate_expires_unix_ms, ..Default::default() }];
-    let all = if report.needed_certificates.is_empty() { &only[..] } else { &report.needed_certificates };
-    all.iter().filter_map(|certificate| expiry(node, certificate, now_ms)).collect()
+    report.needed_certificates.iter().filter_map(|certificate| expiry(node, certificate, now_ms)).collect()
 }
 
 /// Returns the finding for a peer that is disconnected because of a TLS failure.

@@ -291,13 +291,9 @@ impl Peers {
         deliver(outbox, message);
     }
 
-    /// Whether a connected node runs release `major.minor` or a later one.
-    pub fn has_release(&self, addr: &str, major: u64, minor: u64) -> bool {
-        let queue = self.queue(addr, Purpose::Client);
-        queue.is_some_and(|queue| {
-            let live = queue.live.lock();
-            live.as_ref().is_some_and(|live| live.hello.has_release(major, minor))
-        })
+    /// Whether the stream for forwarded calls to a node is up.
+    pub(crate) fn can_call(&self, addr: &str) -> bool {
+        self.queue(addr, Purpose::Client).is_some_and(|queue| queue.live.lock().is_some())
     }
 
     /// Calls another node's gateway. The timeout `within` starts once the call has been sent, which can take a long

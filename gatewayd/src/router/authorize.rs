@@ -48,8 +48,7 @@ impl KeyRequest for Query {
         Requirement::of_query(self)
     }
 
-    /// Turns the cursor of a descending list into its end key. This is not left to the node that reads, because release
-    /// 0.2.0 treats an empty cursor as the end of the key space.
+    /// Turns the cursor of a descending list into its end key.
     fn apply_cursor(&mut self) {
         if let Query::Sorted(sorted) = self
             && sorted.order == Order::KeyDescending
@@ -422,7 +421,7 @@ impl Router {
                 ApiError::new(ErrorCode::PermissionDenied, "the admin socket does not serve requests for keys")
                     .with_remedy("Send the request to the node's REST or gRPC port.")
             }
-            // Older clients show only the message, without the remedy.
+            // A client may show only the message, without the remedy.
             "" => unauthenticated(format!(
                 "credentials are needed to {action}: a token, a password or a \
                  user's certificate (docs/users.md)"

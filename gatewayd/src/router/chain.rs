@@ -143,12 +143,8 @@ impl Router {
         call: impl FnOnce(u64) -> ChainCall,
     ) -> Result<ChainReply, AttemptError> {
         let leader = self.leader_of(group)?;
-        if !self.supports_read_index(&leader) {
-            // The leader's release predates chains, or this node is not connected to it.
-            if self.has_chain(group) || !self.has_local_replica(group) {
-                return Err(CallError::NotSent.into());
-            }
-            return Err(self.chain_error(ChainError::Off));
+        if !self.is_connected(&leader) {
+            return Err(CallError::NotSent.into());
         }
         let index = pin!(async { Ok(self.read_indexes.fetch(group, &leader).await?) });
         let index = self.unless_leader_changes(group, &leader, index).await?;
@@ -194,11 +190,6 @@ impl Router {
             }
         }
         all.into_values().collect()
-    }
-
-    /// Whether consensusd has reported a chain of this group.
-    pub(crate) fn has_chain(&self, group: GroupId) -> bool {
-        self.calls.chains().iter().any(|chain| chain.group == group)
     }
 
     /// Returns whether a node has a quarantined replica that affects a group. PART-9: after a split, those of other

@@ -7,7 +7,6 @@ use crate::peer::frame::{Call, Reply};
 use crate::telemetry::metrics::Hop;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::gateway::Deadline;
-use mareedb_ipc::wire::stable::hello::is_at_least_release;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::pin::Pin;
@@ -180,28 +179,11 @@ impl Router {
         self.leader_of(group).is_ok_and(|leader| leader == Leader::Local)
     }
 
-    /// Returns whether the leader is this node, or a connected node whose release supports read index requests.
-    pub(super) fn supports_read_index(&self, leader: &Leader) -> bool {
+    /// Returns whether the leader is this node, or a node that it can call.
+    pub(super) fn is_connected(&self, leader: &Leader) -> bool {
         match leader {
             Leader::Local => true,
-            Leader::Remote(_, addr) => self.peers.has_release(addr, 0, 2),
-        }
-    }
-
-    /// Rejects a call to a node on release 0.1. That node would close the stream on an unknown call, failing all other
-    /// pending calls.
-    pub(crate) fn check_release(&self, addr: &str) -> Result<(), AttemptError> {
-        let view = self.view();
-        let mut members = view.iter().flat_map(|view| &view.members);
-        match members.find(|member| member.addr == addr) {
-            Some(old) if !old.version.is_empty() && !is_at_least_release(&old.version, 0, 2) => {
-                let message = format!("{} runs version {}, which does not support this request", old.name, old.version);
-                let error = ApiError::new(ErrorCode::PreconditionFailed, message);
-                let remedy = "Upgrade that node first. If it is the leader, you can move leadership to an upgraded node \
-                     with maree-db-cli cluster transfer-leadership.";
-                Err(AttemptError::Final(error.with_remedy(remedy)))
-            }
-            _ => Ok(()),
+            Leader::Remote(_, addr) => self.peers.can_call(addr),
         }
     }
 }

@@ -144,10 +144,7 @@ impl Router {
     /// Fetches a new read index from a group's leader.
     pub(super) async fn fetch_read_index(&self, group: GroupId) -> Result<u64, AttemptError> {
         let leader = self.leader_of(group)?;
-        if !self.supports_read_index(&leader) {
-            if let Leader::Remote(_, addr) = &leader {
-                self.check_release(addr)?;
-            }
+        if !self.is_connected(&leader) {
             return Err(CallError::NotSent.into());
         }
         let index = pin!(async { Ok(self.read_indexes.fetch(group, &leader).await?) });

@@ -316,7 +316,7 @@ impl Router {
         let is_busy = counted.as_ref().is_some_and(|(_, is_busy)| *is_busy);
         if (wants_index || is_busy)
             && !self.read_indexes.is_paused()
-            && self.supports_read_index(leader)
+            && self.is_connected(leader)
             && let Some(response) = self.read_by_new_index(trace, leader, &read).await?
         {
             return Ok(Ok(Ok(response)));
@@ -421,7 +421,7 @@ impl Router {
 
     fn refresh_index(&self, group: GroupId) {
         if let Ok(leader) = self.leader_of(group)
-            && self.supports_read_index(&leader)
+            && self.is_connected(&leader)
         {
             self.read_indexes.refresh(group, leader);
         }

@@ -69,12 +69,7 @@ pub(crate) async fn serve(
     };
     if let Some(reason) = tls_problem {
         router.audit.peer_rejected(from, &format!("{}: {TLS}{reason}", hello.identity.name));
-        // Release 0.1 would interpret a rejection as a cluster mismatch.
-        return if hello.has_release(0, 2) {
-            framed.send(Frame::Reject(format!("{TLS}{reason}"))).await
-        } else {
-            Ok(())
-        };
+        return framed.send(Frame::Reject(format!("{TLS}{reason}"))).await;
     }
     let _plain = certificate.is_none().then(|| peers.tls.plain.open(PlaintextKind::Peer, from));
     // The port was listening before this process started, and consensusd may not have reported this node's identity
@@ -282,7 +277,7 @@ async fn serve_calls(
                     let respond = move |result| {
                         slot.send(backlog.add(number, Reply::Proposed(result)));
                     };
-                    match check(&router, group, &command) {
+                    match check(group, &command) {
                         Ok(write) => {
                             let calls = router.clone();
                             let then = move |written: ProposalResult| {
@@ -345,7 +340,6 @@ async fn serve_call(router: &Router, backlog: &ReplyBacklog, call: Call, until: 
 /// Extracts the group, command and deadline of a proposal. Any other call is returned as `Err`.
 fn proposal(call: Call, until: Deadline) -> Result<(GroupId, Bytes, Deadline), Call> {
     match call {
-        Call::Propose { group, command } => Ok((group, command, until)),
         Call::ProposeSoon { group, command, clock_us_min } => {
             Ok((group, command, until.min(clock::propose_until(clock_us_min))))
         }
@@ -353,12 +347,12 @@ fn proposal(call: Call, until: Deadline) -> Result<(GroupId, Bytes, Deadline), C
     }
 }
 
-/// Executes a call that is not a proposal.
+/// Executes a call that is not a valid proposal.
 async fn execute(router: &Router, call: Call, until: Instant) -> Reply {
     match call {
         Call::Clock => Reply::Clock(router.pauses.check()),
         Call::Command(_) | Call::Propose { .. } | Call::ProposeSoon { .. } => {
-            let reason = "received a command without its proposal";
+            let reason = "received a command without a timestamp";
             Reply::Proposed(Err(ConsensusError::Rejected(reason.into())))
         }
         Call::Read(read) => Reply::Read(router.read_as_leader(read, until).await).truncate_to_frame(),
@@ -410,13 +404,9 @@ fn record_steps(metrics: &Metrics, group: GroupId, write: Option<WriteId>, start
 }
 
 /// Validates a command forwarded by another gateway. Returns its ID if it is a write.
-fn check(router: &Router, group: GroupId, command: &Bytes) -> Result<Option<WriteId>, ConsensusError> {
+fn check(group: GroupId, command: &Bytes) -> Result<Option<WriteId>, ConsensusError> {
     match decode_record(command) {
-        // A group without a chain may have a replica on an older release, which would exit on a seal. The error is
-        // retryable because this node may be about to learn of the chain.
-        Ok(Command::Seal) if !router.has_chain(group) => Err(ConsensusError::NotReady),
-        Ok(Command::Seal) => Ok(None),
-        Ok(Command::OpenSession { .. }) => Ok(None),
+        Ok(Command::Seal | Command::OpenSession { .. }) => Ok(None),
         Ok(Command::Commit(commit)) if group.is_meta() => Ok(Some(commit.origin.into())),
         _ if group.is_meta() => {
             let reason = "only the meta group's leader may change the metadata";
@@ -438,10 +428,9 @@ mod tests {
     use super::*;
     use crate::daemons::tests::later;
     use crate::router::tests::TestNode;
-    use crate::service::tamperlock::tests::healthy_chain;
     use futures::poll;
     use mareedb_config::Config;
-    use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
+    use mareedb_ipc::wire::gateway::ToConsensus;
     use mareedb_ipc::wire::stable::command::{Item, encode_command};
     use mareedb_ipc::wire::stable::forwarded::{Query, ReadRequest, ReadResponse};
     use mareedb_ipc::wire::stable::local_query::LocalQueryResponse;
@@ -526,21 +515,18 @@ mod tests {
     }
 
     #[test]
-    fn forwarded_seal_is_accepted_only_for_a_group_with_a_chain() {
-        let mut node = TestNode::new(Config::default());
-        node.consensus_sends(&FromConsensus::Chains(vec![healthy_chain(META_GROUP)]));
-        let is_accepted = |group, command| check(&node.router, group, &encode_command(&command)).is_ok();
-        assert!(is_accepted(META_GROUP, Command::Seal));
-        assert!(!is_accepted(FIRST_DATA_GROUP, Command::Seal));
-        assert!(!is_accepted(META_GROUP, Command::Tick));
+    fn a_gateway_may_seal_the_meta_group_but_not_change_it() {
+        let is_accepted = |command| check(META_GROUP, &encode_command(&command)).is_ok();
+        assert!(is_accepted(Command::Seal));
+        assert!(!is_accepted(Command::Tick));
     }
 
     #[test]
     fn a_gateway_may_release_a_hold_but_not_decide_or_finish_a_transaction() {
-        let (node, id) = (TestNode::new(Config::default()), TxnId(RandomId(1)));
+        let id = TxnId(RandomId(1));
         let decision = Decision { revision: Revision(1), id, succeeded: true, writers: Vec::new(), result: None };
         let accepted = |command: Command| {
-            [META_GROUP, FIRST_DATA_GROUP].map(|group| check(&node.router, group, &encode_command(&command)).is_ok())
+            [META_GROUP, FIRST_DATA_GROUP].map(|group| check(group, &encode_command(&command)).is_ok())
         };
         assert_eq!(accepted(Command::Release { id }), [false, true]);
         assert_eq!(accepted(Command::Round(Box::default())), [false, false]);

@@ -358,7 +358,7 @@ impl AuthService {
         let mode = self.router.access.policy(ReadConsistency::Local).map(|policy| policy.mode.into());
         let mut permissions = grant.permissions();
         if grant.user.is_empty() && !self.router.config.etcd.enabled {
-            // Anonymous callers have this permission by default, and release 0.2.0 rejects the field in JSON.
+            // Anonymous callers have this permission by default, but it has no effect without the etcd API.
             permissions.etcd_write.clear();
         }
         Ok(v1::Caller {

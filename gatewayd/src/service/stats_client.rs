@@ -56,7 +56,7 @@ pub(crate) async fn new_node_requires_auth(router: &Router, addr: &str) -> Optio
         Ok(report) => Some(report.stats.status?.security?.auth_mode == AuthMode::Closed.as_str()),
         // That node does not know this one as a member, so a denial means that it requires credentials.
         Err(StatsError::Denied) => Some(true),
-        Err(_) => None,
+        Err(StatsError::NoResponse) => None,
     }
 }
 
@@ -116,8 +116,6 @@ pub(crate) async fn query_other_members(
 
 /// The reason why a node returned no statistics.
 pub(crate) enum StatsError {
-    /// The node does not implement the request.
-    Unsupported,
     /// The node requires credentials.
     Denied,
     NoResponse,
@@ -140,7 +138,6 @@ pub(crate) async fn query_stats(client: &mut Client, request: v1::VitalsRequest)
             at_ms: wall_ms(),
             round_trip_us: u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX),
         }),
-        Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(StatsError::Unsupported),
         Ok(Err(status)) if matches!(status.code(), tonic::Code::Unauthenticated | tonic::Code::PermissionDenied) => {
             Err(StatsError::Denied)
         }

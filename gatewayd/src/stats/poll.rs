@@ -2,7 +2,7 @@
 
 use super::NodeStats;
 use crate::router::Router;
-use crate::service::stats_client::{Client, StatsError, client, query_stats};
+use crate::service::stats_client::{Client, client, query_stats};
 use mareedb_api::v1;
 use mareedb_ipc::Series;
 use std::collections::BTreeMap;
@@ -11,8 +11,6 @@ use tokio::time::Instant;
 
 /// Polling interval while the console is not in use.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Polling interval for a member whose older release does not implement the RPC.
-const INTERVAL_UNSUPPORTED: Duration = Duration::from_secs(60);
 
 /// The connections to the other members and their polling schedule.
 #[derive(Default)]
@@ -35,10 +33,7 @@ impl Poller {
         self.sync_members(router);
         let me = router.view().map(|view| view.me.name.clone());
         let now = Instant::now();
-        let due = self.members.iter_mut().filter(|(_, peer)| {
-            // Poll early while the console is in use, unless the member is backed off beyond the normal interval.
-            is_watching && peer.next <= now + INTERVAL || peer.next <= now
-        });
+        let due = self.members.iter_mut().filter(|(_, peer)| is_watching || peer.next <= now);
         let requests = due.map(|(name, peer)| {
             peer.next = now + INTERVAL;
             let (since_unix_ms, slow_since_unix_ms) = stats.poll_cursors(name);
@@ -52,17 +47,13 @@ impl Poller {
             };
             async move {
                 let response = query_stats(&mut peer.client, request).await;
-                (name, &mut peer.next, &mut peer.has_sent_cache, response)
+                (name, &mut peer.has_sent_cache, response)
             }
         });
-        for (name, next, has_sent_cache, response) in futures::future::join_all(requests).await {
-            match response {
-                Ok(report) => {
-                    *has_sent_cache = true;
-                    stats.store_report(name, report);
-                }
-                Err(StatsError::Unsupported) => *next = now + INTERVAL_UNSUPPORTED,
-                Err(StatsError::NoResponse | StatsError::Denied) => {}
+        for (name, has_sent_cache, response) in futures::future::join_all(requests).await {
+            if let Ok(report) = response {
+                *has_sent_cache = true;
+                stats.store_report(name, report);
             }
         }
         stats.pass_on_txn_limits();

@@ -2,13 +2,12 @@
 
 use super::{EtcdClient, await_etcd, bytes, etcd_cluster, pb, serving_etcd};
 use crate::support::real_etcd::RealEtcd;
-use crate::support::releases::{executables, this_server};
+use crate::support::releases::this_server;
 use crate::support::{TIMEOUT, healthy, plain_test_cluster_of, recover, run, run_ok, stop, test_cluster};
 use mareedb_client::backup::{Counts, Users};
 use mareedb_client::{Client, Connection, ErrorCode, Repeat, v1};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::tls::{self, Protection};
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
@@ -61,12 +60,12 @@ pub(super) async fn assert_continues(etcd: &EtcdClient, revision: i64, keys: &[p
     assert_eq!((deletion.kv.unwrap().mod_revision, deletion.prev_kv.as_ref()), (revision + 1, keys.first()));
 }
 
-/// Checks that a client that cannot store the etcd key space gets no backup.
-async fn assert_rejects_older_client(db: &Client) {
+/// Starts a backup as a client that cannot store the etcd key space, and returns that key space's moment.
+async fn begin_without_etcd(db: &Client) -> Result<Option<v1::EtcdMoment>, Option<ErrorCode>> {
     let begin = db.connection().call(Repeat::Read, async |channel, _| {
         Connection::backups(channel).begin(v1::BeginBackupRequest::default()).await
     });
-    assert_eq!(begin.await.unwrap_err().code(), Some(ErrorCode::PreconditionFailed));
+    begin.await.map(|moment| moment.into_inner().etcd).map_err(|error| error.code())
 }
 
 /// Runs a backup or restore until it has transferred its first etcd keys.
@@ -97,7 +96,7 @@ async fn both_key_spaces_are_backed_up_and_restored_despite_interruptions() {
     db.put("a", "native").await.unwrap();
     let (revision, keys) = contents(&source).await;
 
-    assert_rejects_older_client(&db).await;
+    assert_eq!(begin_without_etcd(&db).await, Err(Some(ErrorCode::PreconditionFailed)));
     interrupt(async |progress| db.backup(&path, None, progress).await).await;
     let later = source.put("d", "later").await.unwrap();
     source.kv().compact(pb::CompactionRequest { revision: later, physical: true }).await.unwrap();
@@ -174,14 +173,9 @@ async fn a_recovered_cluster_is_backed_up_until_an_import_into_it_succeeds() {
     let path = dir.path().join("backup");
     assert_eq!(contents(&etcd).await, (SKIPPED_TO, Vec::new()));
 
-    if let Some(released) = executables("0.2.0") {
-        let mut older_cli = Command::new(released.join("maree-db-cli"));
-        let output = older_cli.args(["--endpoint", &node.grpc(), "backup"]).arg(&path).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-        assert!(run_ok(node, &["backup", "cat", path.to_str().unwrap()]).contains("native"));
-    }
+    assert_eq!(begin_without_etcd(&db).await, Ok(None));
     etcd.leases().lease_grant(pb::LeaseGrantRequest { id: LEASE, ttl: 600 }).await.unwrap();
-    assert_rejects_older_client(&db).await;
+    assert_eq!(begin_without_etcd(&db).await, Err(Some(ErrorCode::PreconditionFailed)));
     etcd.leases().lease_revoke(pb::LeaseRevokeRequest { id: LEASE }).await.unwrap();
 
     // Two of these records do not fit into one step, so adding the second one sends the first.
@@ -203,8 +197,8 @@ async fn a_recovered_cluster_is_backed_up_until_an_import_into_it_succeeds() {
     assert_eq!(import.finish(5).await, Ok(SKIPPED_TO.cast_unsigned() + 4));
     let keys = Vec::from_iter(contents(&etcd).await.1.into_iter().map(|pair| (pair.key, pair.mod_revision)));
     assert_eq!(keys, [(bytes("c"), 5)]);
-    assert_rejects_older_client(&db).await;
+    assert_eq!(begin_without_etcd(&db).await, Err(Some(ErrorCode::PreconditionFailed)));
     etcd.kv().delete_range(pb::DeleteRangeRequest { key: bytes("c"), ..Default::default() }).await.unwrap();
     assert_eq!(contents(&etcd).await, (SKIPPED_TO + 5, Vec::new()));
-    assert_rejects_older_client(&db).await;
+    assert_eq!(begin_without_etcd(&db).await, Err(Some(ErrorCode::PreconditionFailed)));
 }

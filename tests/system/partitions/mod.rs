@@ -5,7 +5,6 @@ mod differential;
 mod leaders;
 mod leases;
 mod locks;
-mod older_clients;
 pub mod order;
 mod outage;
 mod recovery;

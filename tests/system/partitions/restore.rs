@@ -71,7 +71,7 @@ async fn a_restore_pins_partitions_only_to_their_own_nodes_and_until_it_is_aband
     let node = &testbed.cluster.nodes[0];
     let layout = [("", "node1"), ("m", "node1"), ("t", "gone")];
     assert_eq!(restore(node, &layout, false).await.unwrap(), [true, true, false]);
-    // An earlier CLI sends no layout.
+    // With --single-partition, the CLI sends no layout.
     assert!(restore(node, &[], false).await.unwrap_err().contains("this restore has several partitions"));
     // The last step pins the leaders before it completes the restore.
     run_ok(node, &["partition", "move", "3", "--leader", "node1"]);

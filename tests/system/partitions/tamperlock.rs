@@ -10,6 +10,7 @@ use mareedb_client::prefix;
 use mareedb_testbed::http::json_u64;
 use mareedb_testbed::tls::Protection;
 use serde_json::json;
+use std::time::Instant;
 use tokio::time::timeout;
 
 /// Starts five nodes with three replicas per partition, so that a majority of a partition's replicas can move.
@@ -198,4 +199,37 @@ async fn moves_do_not_give_a_divergent_replica_a_majority() {
         assert!(is_outvoted, "the first replacement was not a copy of the divergent replica, or was not outvoted");
     }
     assert_eq!(client.get("~odd-outcome").await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_revision_alone_finds_its_receipt_unless_two_partitions_have_it() {
+    let testbed = crate::api::receipts::start_with_chains(test_cluster(1, "")).await;
+    let node = &testbed.cluster.nodes[0];
+    run_ok(node, &["put", "early", "1"]);
+    run_ok(node, &["partition", "split", "m"]);
+    let (client, dir) = (client_at(node), tempfile::tempdir().unwrap());
+    let revision_of = async |key| client.get(key).await.unwrap().unwrap().mod_revision.to_string();
+    let receipt = |name: &str, option: &str, value: &str| {
+        let path = dir.path().join(name);
+        let (code, text) = cli(node, &["tamperlock", "receipt", path.to_str().unwrap(), option, value]);
+        let file = std::fs::read(path).map(|bytes| serde_json::from_slice::<serde_json::Value>(&bytes).unwrap());
+        file.map(|file| file["data"].as_str().unwrap().to_owned()).map_err(|_| (code, text))
+    };
+
+    run_ok(node, &["put", "z", "2"]);
+    // Both partitions' chains contain the write from before the split.
+    for key in ["early", "z"] {
+        let by_revision = receipt(&format!("{key}-revision"), "--revision", &revision_of(key).await).unwrap();
+        assert_eq!(by_revision, receipt(key, "--key", key).unwrap());
+    }
+
+    // Equal revisions come from one ticket, which only the partitions of one node can share.
+    let deadline = Instant::now() + TIMEOUT;
+    while revision_of("early").await != revision_of("z").await {
+        assert!(Instant::now() < deadline, "no two concurrent writes got the same revision");
+        tokio::try_join!(client.put("early", "3"), client.put("z", "4")).unwrap();
+    }
+    let (code, text) = receipt("both", "--revision", &revision_of("z").await).unwrap_err();
+    assert!(code != 0 && text.contains("several partitions"), "{text}");
+    assert_ne!(receipt("first", "--key", "early").unwrap(), receipt("second", "--key", "z").unwrap());
 }

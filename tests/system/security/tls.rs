@@ -1,7 +1,6 @@
 //! Tests the migration to TLS, certificate renewal and expiry, and third-party clients.
 
 use super::*;
-use crate::support::releases::released_server;
 use crate::support::{block_on, healthy, plain_test_cluster_of, stop_and_verify, test_cluster};
 use mareedb_testbed::tls::set_security;
 use std::fs;
@@ -33,16 +32,11 @@ async fn restart(testbed: &mut TestCluster, index: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn plaintext_cluster_migrates_to_tls_and_rotates_its_ca_under_load() {
     let server = Path::new(env!("CARGO_BIN_EXE_maree-db-server"));
-    let mut testbed = plain_test_cluster_of(server.into(), 3, "");
-    if let Some(released) = released_server("0.1.0") {
-        testbed.cluster.nodes[2].set_executable(released);
-    }
-    let mut testbed = healthy(testbed).await;
+    let mut testbed = healthy(plain_test_cluster_of(server.into(), 3, "")).await;
     let (ca, load) = (authority(&testbed, "ca"), load(&testbed));
     for index in 0..3 {
         let node = &mut testbed.cluster.nodes[index];
         ca.install(node, "permissive", &[]).unwrap();
-        node.set_executable(server.into());
         restart(&mut testbed, index).await;
         if index == 1 {
             // The third node has no TLS yet and is receiving writes, so plaintext peer connections remain.
@@ -56,7 +50,6 @@ async fn plaintext_cluster_migrates_to_tls_and_rotates_its_ca_under_load() {
         set_security(node, &trusting);
     }
     // ACCESS-3
-    run_as_root(&testbed.cluster.nodes[0], "cluster finalize");
     assert_fails(&mut command(&testbed.cluster.nodes[0], "auth on"), "node3 has permissive");
     for index in 0..3 {
         ca.install(&testbed.cluster.nodes[index], "required", &[]).unwrap();

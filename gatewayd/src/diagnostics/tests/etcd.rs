@@ -69,11 +69,9 @@ fn the_etcd_group_needs_its_own_leader_and_quorum() {
 
 #[test]
 fn an_unfinished_import_is_reported() {
-    for (revision, data_bytes, expected) in [(1, 0, ""), (1, 50, "ETCD_RESTORING"), (2, 50, "")] {
-        assert_eq!(problems(v1::EtcdUsage { revision, data_bytes, ..Default::default() }, GB), expected);
+    for (restoring, expected) in [(false, ""), (true, "ETCD_RESTORING")] {
+        assert_eq!(problems(v1::EtcdUsage { restoring, ..Default::default() }, GB), expected);
     }
-    let replacing = v1::EtcdUsage { revision: 9, restoring: true, ..Default::default() };
-    assert_eq!(problems(replacing, GB), "ETCD_RESTORING");
 }
 
 #[test]

@@ -160,7 +160,7 @@ impl Dial {
         connected
     }
 
-    /// Connects, exchanges hellos, and requests the peer's clock if its release supports that.
+    /// Connects, exchanges hellos, and requests the peer's clock if the stream is for calls.
     async fn connect_with(&self, has_tls: bool) -> io::Result<Connected> {
         let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
         let mine =
@@ -220,13 +220,9 @@ impl Dial {
         }
         // BFT-14: only calls have replies, and BFT mode makes no calls.
         *framed.codec_mut() = if self.purpose == Purpose::Client { Codec::default() } else { Codec::NOTHING };
-        // Calls keep the small default, because a command ages while it is buffered (LIVE-6).
         if self.purpose != Purpose::Client {
+            // Calls keep the small default, because a command ages while it is buffered (LIVE-6).
             framed.set_backpressure_boundary(BATCH_BYTES);
-        }
-        if !self.has_clock(&hello) {
-            // The peer may have been rolled back to an older release.
-            *self.clock.lock() = Clock::default();
             return Ok(Connected { stream: framed, hello, certificate });
         }
         let clock_request = self.clock.lock().for_start(hello.start).request();
@@ -238,10 +234,6 @@ impl Dial {
             }
             _ => Err(io::Error::other("the peer did not respond to the clock request")),
         }
-    }
-
-    fn has_clock(&self, hello: &PeerHello) -> bool {
-        self.purpose == Purpose::Client && hello.has_release(0, 2)
     }
 
     /// Handles a clock reply. Returns `false` for any other reply.
@@ -262,9 +254,7 @@ impl Dial {
             return Ok(());
         }
         let mut call = *call;
-        if let Call::Propose { group, command } = &mut call
-            && self.clock.lock().now().is_some()
-        {
+        if let Call::Propose { group, command } = &mut call {
             let (group, mut command) = (*group, std::mem::take(command));
             if command.len() > LARGE_BYTES {
                 let large = Call::Command(std::mem::take(&mut command));
@@ -288,7 +278,6 @@ impl Dial {
     async fn run_stream(&self, stream: Framed<Socket, Codec>, queued: &mut UnboundedReceiver<Frame>) -> io::Result<()> {
         let pauses = &self.peers.pauses;
         let connected_at = pauses.connected_now();
-        let has_clock = self.clock.lock().now().is_some();
         let (mut sink, mut source) = stream.split();
         let write = async {
             let mut batch = Vec::with_capacity(BATCH);
@@ -334,7 +323,7 @@ impl Dial {
         tokio::select! {
             result = write => result,
             result = read => result,
-            result = clock_request, if has_clock => result,
+            result = clock_request, if self.purpose == Purpose::Client => result,
             () = pauses.wait_for_pause(connected_at), if self.purpose == Purpose::Client => Ok(()),
         }
     }

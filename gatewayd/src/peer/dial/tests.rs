@@ -166,9 +166,7 @@ impl Leader {
         loop {
             match Codec::default().decode(bytes).unwrap() {
                 Some(Frame::Open(open)) if open.0 == Purpose::Client => {
-                    let mut hello = open.1;
-                    hello.identity.version = "0.2.0".into();
-                    return Some(Frame::Accept(Box::new(hello)));
+                    return Some(Frame::Accept(Box::new(open.1)));
                 }
                 Some(Frame::Call(number, _, call)) => {
                     let reply = match *call {

@@ -84,7 +84,7 @@ pub enum Frame {
 /// A call to another gateway. This type is sent between nodes, so add variants only at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Call {
-    /// Propose a command.
+    /// Propose a command. The stream sends it as [`Call::ProposeSoon`].
     Propose {
         /// The group in which to propose the command.
         group: GroupId,
@@ -99,9 +99,9 @@ pub enum Call {
         /// The id of the new leader, or `None` to let the receiver choose.
         to: Option<u64>,
     },
-    /// Request the receiver's clock. Since release 0.2.
+    /// Request the receiver's clock.
     Clock,
-    /// Propose a command unless it arrives too late. Since release 0.2.
+    /// Propose a command unless it arrives too late.
     ProposeSoon {
         /// The group in which to propose the command.
         group: GroupId,
@@ -112,43 +112,43 @@ pub enum Call {
         clock_us_min: u64,
     },
     /// A large encoded command for the next [`Call::ProposeSoon`], sent ahead so that its transfer time does not count
-    /// towards its age. Since release 0.2.
+    /// towards its age.
     Command(#[serde(with = "mareedb_ipc::wire::large")] Bytes),
-    /// Change the cluster membership. Since release 0.2.
+    /// Change the cluster membership.
     Members(MembersRequest),
-    /// Drain the receiver, or cancel its drain. Since release 0.2.
+    /// Drain the receiver, or cancel its drain.
     Drain(bool),
-    /// Request a read index. Since release 0.2.
+    /// Request a read index.
     ReadIndex {
         /// A group that the receiver leads.
         group: GroupId,
     },
-    /// Run a local query on the receiver's replica. Since format level 4.
+    /// Run a local query on the receiver's replica.
     LocalQuery {
         /// The query.
         query: Box<LocalQuery>,
         /// Whether to wait for a change, if there is none yet.
         waits: bool,
     },
-    /// Make a call on one of the receiver's chains. Since format level 4.
+    /// Make a call on one of the receiver's chains.
     Chain {
         /// A group of which the receiver has a replica.
         group: GroupId,
         /// The request.
         call: ChainCall,
     },
-    /// Request the receiver's view of the chains of these groups. Since format level 4.
+    /// Request the receiver's view of the chains of these groups.
     Chains(Vec<GroupId>),
-    /// Drain the receiver, including its replicas. Since format level 5.
+    /// Drain the receiver, including its replicas.
     Evacuate,
-    /// Close a revision, and request a read index that covers it. Since format level 5.
+    /// Close a revision, and request a read index that covers it.
     Close {
         /// A partition that the receiver leads.
         group: GroupId,
         /// A ticket.
         revision: Revision,
     },
-    /// Raise or disarm the etcd API's NOSPACE alarm. Since format level 5.
+    /// Raise or disarm the etcd API's NOSPACE alarm.
     Alarm(Option<RejectedPut>),
 }
 
@@ -186,7 +186,7 @@ pub enum Reply {
     Chain(Result<Box<ChainReply>, ChainError>),
     /// The requested chains that the node has.
     Chains(Vec<ChainView>),
-    /// The receiver has responded to [`Call::Alarm`]. Since format level 5.
+    /// The receiver has responded to [`Call::Alarm`].
     Alarm,
 }
 

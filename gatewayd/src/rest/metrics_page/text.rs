@@ -3,8 +3,8 @@
 use mareedb_ipc::{BOUNDS_US, HistogramSnapshot};
 use std::fmt::Write;
 
-/// The exported bucket bounds, in microseconds. Dashboards and alerts have relied on them since release 0.1, so they
-/// must not change. Each bucket is the sum of finer internal buckets.
+/// The exported bucket bounds, in microseconds. Dashboards and alerts rely on them, so they must not change. Each
+/// bucket is the sum of finer internal buckets.
 const PAGE_BOUNDS_US: [u64; 16] = [
     50, 100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 51_200, 102_400, 204_800, 409_600, 1_638_400,
     6_553_600,

@@ -10,20 +10,6 @@ const PATH: &str = "#/components/schemas/";
 /// client generators treat them differently.
 const NULLABLE_BY_ANY_OF: [&str; 9] =
     ["DiskRoom", "Failures", "Feature", "Load", "LoadCurve", "Partitions", "SlowRequests", "Spare", "WritePath"];
-/// Fields that earlier releases do not send. They stay optional, so that generated clients work during an upgrade.
-const LATER_FIELDS: &[(&str, &[&str])] = &[
-    ("Checkpoint", &["partitions"]),
-    ("ClusterStatus", &["notices"]),
-    ("Daemon", &["threads"]),
-    ("Disk", &["io", "io_reason", "encrypted"]),
-    ("LocalReplica", &["shard"]),
-    ("NodeStatus", &["security"]),
-    ("Overview", &["votes", "etcd"]),
-    ("PartitionList", &["etcd"]),
-    ("Partitions", &["etcd"]),
-    ("RangeAnswer", &["revision"]),
-    ("Reason", &["level", "node", "since_unix_ms", "headline", "means", "steps", "runbook"]),
-];
 
 /// Returns a schema, and registers the types that it refers to. It runs only when the document is first requested.
 pub(crate) type Schema = fn(&mut SchemaGenerator) -> Value;
@@ -89,10 +75,6 @@ pub(super) fn components(mut generator: SchemaGenerator) -> Value {
     all["Disk"]["properties"]["io"]["examples"] = json!(["io_uring", "threads"]);
     for field in ["create_revision", "mod_revision"] {
         all["Attestation"]["properties"][field]["examples"] = all["Revision"]["examples"].clone();
-    }
-    for (name, later) in LATER_FIELDS {
-        let required = all[name]["required"].as_array_mut().expect("a response has required fields");
-        required.retain(|field| !later.iter().any(|later| field == later));
     }
     // A token is also part of a request, which imports a policy.
     all["Token"]["required"] = json!([]);

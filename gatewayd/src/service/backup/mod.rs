@@ -29,7 +29,7 @@ use mareedb_ipc::wire::{RandomId, Revision};
 use mareedb_ipc::world::wall_ms;
 use mareedb_planted::planted;
 use order::StepOrder;
-use partitions::{Pins, RecentBackups};
+use partitions::Pins;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -92,7 +92,6 @@ pub(crate) struct BackupService {
     is_restoring: AtomicBool,
     /// Whether `storage.await_data` rejected clients at the last check.
     awaits_data: AtomicBool,
-    recent_backups: RecentBackups,
     step_order: StepOrder,
     /// One permit for each list item of the steps in flight. There are enough for the longest step.
     item_permits: Semaphore,
@@ -112,7 +111,6 @@ impl BackupService {
             cluster,
             is_restoring: AtomicBool::default(),
             awaits_data: AtomicBool::default(),
-            recent_backups: RecentBackups::default(),
             step_order: StepOrder::default(),
             item_permits: Semaphore::new(BACKUP_LIMIT.max),
         })
@@ -246,9 +244,8 @@ impl BackupService {
         let pin = RandomId(from_bytes(&given.id, "the backup's id")?);
         check_cluster(&self.router, &given.cluster_id)?;
         let _slot = self.router.admit(Kind::Other)?;
-        let parts = if given.parts.is_empty() { self.recent_backups.parts_of(pin) } else { Some(given.parts) };
-        if let Some(parts) = parts {
-            return self.read_parts(&parts, &request.cursor, deadline).await;
+        if !given.parts.is_empty() {
+            return self.read_parts(&given.parts, &request.cursor, deadline).await;
         }
         let moment = BackupPoint {
             pin,

@@ -16,9 +16,8 @@ use mareedb_ipc::wire::stable::restore::Record;
 use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId, RandomId, decode, encode};
 use mareedb_ipc::world::wall_ms;
 use mareedb_planted::planted;
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -26,30 +25,10 @@ use tokio::time::Instant;
 const PIN_RENEWAL_MS: u64 = 60_000;
 /// The timeout of one query to a node.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of recent backups to track, which exceeds the number that storaged keeps pinned.
-const RECENT_MAX: usize = 8;
 /// The number of pins for all partitions and the etcd key space. A client could otherwise name any number of nodes.
 const PARTS_MAX: usize = PARTITIONS_MAX + 1;
 /// An upper bound on the encoded size of a [`Pinned`].
 const PART_BYTES_MAX: usize = 128;
-
-/// The pinned partitions of the backups most recently started on this node. Clients of release 0.2.0 do not know the
-/// `parts` field of `BackupPoint` and do not send it back. If this process restarts, their backup fails as if a pin
-/// were lost, and they retry it.
-#[derive(Default)]
-pub(crate) struct RecentBackups(Mutex<VecDeque<(RandomId, Bytes)>>);
-
-impl RecentBackups {
-    fn add(&self, backup: RandomId, parts: Bytes) {
-        let mut recent = self.0.lock();
-        recent.truncate(RECENT_MAX - 1);
-        recent.push_front((backup, parts));
-    }
-
-    pub(super) fn parts_of(&self, backup: RandomId) -> Option<Bytes> {
-        self.0.lock().iter().find(|(id, _)| *id == backup).map(|(_, parts)| parts.clone())
-    }
-}
 
 /// The location of a pinned partition. Clients store its encoding with the backup.
 #[derive(Serialize, Deserialize)]
@@ -186,12 +165,10 @@ impl BackupService {
             etcd = Some(v1::EtcdMoment { revision: part.moment.revision.0, data_bytes: part.moment.data_bytes });
             parts.push(part);
         }
-        let parts = Bytes::from(encode(&parts));
-        self.recent_backups.add(backup, parts.clone());
         Ok(Pins {
             native: BackupPoint { pin: backup, revision, clock_ms: 0, data_bytes },
             etcd,
-            parts,
+            parts: encode(&parts).into(),
             partitions,
             etcd_missing,
         })

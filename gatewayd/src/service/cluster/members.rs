@@ -215,7 +215,6 @@ impl ClusterAdmin {
             match leader {
                 Leader::Local => Ok(self.router.calls().members(request.clone()).await),
                 Leader::Remote(leader, addr) => {
-                    self.router.check_release(&addr)?;
                     if request.action == MembersAction::Finalize {
                         let view = self.router.view().ok_or_else(|| self.router.no_group())?;
                         check_leader_can_finalize(&view, leader)?;
@@ -322,7 +321,6 @@ impl ClusterAdmin {
             let drained = self.router.calls().admin(request).await;
             return drained.map(drop).map_err(crate::router::errors::consensus_error);
         }
-        self.router.check_release(&member.addr)?;
         let attempt = self.router.forward(&member.addr, deadline, call);
         attempt.await.map(drop)
     }

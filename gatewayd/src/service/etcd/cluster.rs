@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 const OPERATION: &str = "etcd_status";
 
-/// Returns whether etcd clients see a member as a learner, and so drop it from their endpoints. As in release 0.3.0,
-/// they do not for one that was added with `--reads-only`, because it serves all calls.
+/// Returns whether etcd clients see a member as a learner, and so drop it from their endpoints. They do not for one
+/// that was added with `--reads-only`, because it serves all calls.
 fn is_shown_as_learner(view: &ClusterView, member: &MemberView) -> bool {
     member.joining || (member.reads_only && view.announced.iter().any(|(id, it)| *id == member.id && it.is_learner))
 }

@@ -24,7 +24,7 @@ async fn invalid_input_is_rejected_before_it_can_crash_a_daemon() {
     let member = open(&testbed.cluster.nodes[1], non_member("stranger")).await.identity;
     let lead = Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules: Rules::default() };
     for command in [Bytes::from_static(&[0xff]), encode_command(&lead)] {
-        let propose = Call::Propose { group: FIRST_DATA_GROUP, command };
+        let propose = Call::ProposeSoon { group: FIRST_DATA_GROUP, command, clock_us_min: 0 };
         let reply = open(node, member.clone()).await.call(propose).await.unwrap();
         assert!(matches!(&reply, Reply::Proposed(Err(ConsensusError::Rejected(_)))), "{reply:?}");
     }

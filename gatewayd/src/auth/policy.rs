@@ -48,24 +48,6 @@ pub(crate) fn is_used(policy: &v1::Policy) -> bool {
     mode_of(policy) != AuthMode::Off || !policy.users.is_empty() || !policy.refused_certificates.is_empty()
 }
 
-fn all_rights(policy: &v1::Policy) -> impl Iterator<Item = &v1::Rights> {
-    let users = policy.users.iter().map(|user| &user.rights);
-    policy.roles.iter().map(|role| &role.rights).chain(users).chain([&policy.anonymous]).flatten()
-}
-
-/// Whether a policy has any permission on a prefix of the etcd keys.
-pub(crate) fn has_etcd_permissions(policy: &v1::Policy) -> bool {
-    all_rights(policy).any(|permissions| !permissions.etcd_read.is_empty() || !permissions.etcd_write.is_empty())
-}
-
-/// Whether a policy has what release 0.3.0 would reject or drop: a colon in a name, etcd ranges or etcd accounts.
-pub(crate) fn needs_scale_level(policy: &v1::Policy) -> bool {
-    let mut names = policy.users.iter().map(|user| &user.name).chain(policy.roles.iter().map(|role| &role.name));
-    names.any(|name| name.contains(':'))
-        || all_rights(policy).any(|permissions| !permissions.etcd_ranges.is_empty())
-        || policy.etcd.is_some()
-}
-
 /// Returns the auth mode. An unknown mode from a later release is treated as the strictest one.
 pub(crate) fn mode_of(policy: &v1::Policy) -> AuthMode {
     match policy.mode.as_str() {

@@ -5,7 +5,6 @@ use super::findings::is_shell_safe;
 use crate::text::{count, duration, list, sanitize, sentence};
 use mareedb_api::v1;
 use mareedb_api::values::{GroupKind, Healing, QuarantineCause, TrustState};
-use mareedb_ipc::wire::stable::tamperlock::CHAIN_LEVEL;
 use mareedb_ipc::wire::view::ClusterView;
 use std::collections::BTreeSet;
 
@@ -287,11 +286,6 @@ pub(crate) fn tamperlock(view: &ClusterView, chains: &[v1::Chain]) -> v1::Featur
         }
         (Some(worst), _) => (TrustState::Alarm, sentence(&worst.headline)),
         (None, Some(chain)) => (TrustState::On, agreement(chain)),
-        (None, None) if view.ready && !view.may_have_level(CHAIN_LEVEL) => {
-            let text = "Off until the upgrade is finalized. Once all nodes are on this release, run: maree-db-cli \
-                 cluster finalize";
-            (TrustState::Off, text.to_owned())
-        }
         (None, None) => (TrustState::Off, "This node has no chain information yet.".to_owned()),
     };
     v1::Feature { state: state.into(), text }

@@ -4,12 +4,11 @@
 
 use super::DiagnosticInput;
 use super::explain::{Explain, finding};
-use crate::text::{bytes, count, list, sanitize, sentence};
+use crate::text::{bytes, count, sanitize, sentence};
 use crate::view::node_name;
 use mareedb_api::v1;
 use mareedb_api::values::EtcdApiState;
 use mareedb_ipc::wire::ETCD_GROUP;
-use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, LEVEL};
 use mareedb_ipc::wire::view::ClusterView;
 
 const RUNBOOK: &str = "docs/runbooks/etcd-space.md";
@@ -37,9 +36,6 @@ pub(super) fn status(input: &DiagnosticInput<'_>, view: &ClusterView) -> Option<
     let usage = reports.max_by_key(|(usage, at_ms)| (usage.revision, *at_ms)).map(|(usage, _)| usage);
     let (state, mut summary) = match (group, &leader) {
         (None, _) if !is_enabled => return None,
-        (None, _) if needs_upgrade(view) => {
-            (EtcdApiState::NeedsUpgrade, "not served until the upgrade is finalized".to_owned())
-        }
         (None, _) => (EtcdApiState::Starting, "starting".to_owned()),
         _ if !is_enabled => (EtcdApiState::Disabled, "disabled on all members".to_owned()),
         (_, None) => (EtcdApiState::NoLeader, "no leader".to_owned()),
@@ -60,35 +56,9 @@ pub(super) fn status(input: &DiagnosticInput<'_>, view: &ClusterView) -> Option<
 
 /// Returns the findings about the etcd API. They do not affect the verdict, which a rolling upgrade waits for.
 pub(super) fn notices(input: &DiagnosticInput<'_>, view: &ClusterView, status: &v1::EtcdStatus) -> Vec<v1::Reason> {
-    let not_served = (status.state == EtcdApiState::NeedsUpgrade.as_str()).then(|| not_served(view));
     let history = view.members.iter().find_map(|member| history_grows(input.recent_stats(&member.name)?));
     let restoring = status.usage.filter(|usage| usage.restoring).map(|_| restoring());
-    [not_served, restoring, status.usage.as_ref().and_then(quota_low), history].into_iter().flatten().collect()
-}
-
-/// Returns the names of the members whose release does not support a format level.
-fn older_members(view: &ClusterView, required: u32) -> Vec<&str> {
-    let older = view.members.iter().filter(|member| member.known_level.is_some_and(|level| level < required));
-    older.map(|member| member.name.as_str()).collect()
-}
-
-/// A new cluster also starts below the required level, but reaches it without an operator.
-fn needs_upgrade(view: &ClusterView) -> bool {
-    let is_upgrading = view.can_finalize || !older_members(view, LEVEL).is_empty();
-    let needs_operator = is_upgrading && !view.may_have_level(ETCD_LEVEL);
-    view.level < ETCD_LEVEL && (needs_operator || !older_members(view, ETCD_LEVEL).is_empty())
-}
-
-fn not_served(view: &ClusterView) -> v1::Reason {
-    let message = "the etcd API is enabled, but its requests fail until the cluster's upgrade is finalized";
-    let step = match older_members(view, LEVEL).as_slice() {
-        [] => "Once you no longer need to downgrade:".to_owned(),
-        older => format!("Upgrade {}, and then run:", list(older)),
-    };
-    finding("ETCD_NEEDS_UPGRADE", message)
-        .with_summary("The etcd API is not served yet", sentence(message))
-        .with_command(step, "maree-db-cli cluster finalize")
-        .with_runbook("docs/members.md")
+    [restoring, status.usage.as_ref().and_then(quota_low), history].into_iter().flatten().collect()
 }
 
 fn restoring() -> v1::Reason {

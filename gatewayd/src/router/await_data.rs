@@ -9,7 +9,7 @@ use super::{PartitionRef, Router, restoring};
 use crate::auth::{ReadConsistency, Requirement};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{Op, SCALE_LEVEL};
+use mareedb_ipc::wire::stable::command::Op;
 use mareedb_ipc::wire::stable::etcd::EtcdRequest;
 use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
 use mareedb_planted::planted;
@@ -84,13 +84,6 @@ impl Router {
     pub(crate) async fn check_native_filled(&self, deadline: Instant) -> Result<(), ApiError> {
         if !self.awaits_native_data() {
             return Ok(());
-        }
-        if self.replica_status(ReadConsistency::Local, deadline).await?.level < SCALE_LEVEL {
-            match self.await_level(SCALE_LEVEL, deadline).await {
-                // A cluster that is being upgraded is not new, and its earlier release does not know the query.
-                Err(error) if error.code == ErrorCode::Unsupported && Instant::now() < deadline => return Ok(()),
-                result => result?,
-            }
         }
         let is_used = |fresh| async move {
             let response = self.query_first_partition(LocalQueryKind::IsUsed, fresh, deadline).await;

@@ -10,7 +10,6 @@ use futures::future::join_all;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::bft::Attested;
 use mareedb_ipc::wire::stable::command::{Command, Outcome, encode_command};
-use mareedb_ipc::wire::stable::tamperlock::CHAIN_LEVEL;
 use mareedb_ipc::wire::tamperlock::{
     ChainCall, ChainError, ChainQuery, ChainQueryResponse, ChainReply, ChainView, ReplicaChain,
 };
@@ -210,8 +209,8 @@ impl Router {
         if let (ChainError::Quarantined(cause), true) = (&error, self.is_bft()) {
             return AttemptError::Final(quarantined(cause, true));
         }
-        // A new cluster starts its chain shortly, and a restarted node reports it shortly (MEM-11), so retry.
-        if error == ChainError::Off && self.view().is_none_or(|view| !view.ready || view.may_have_level(CHAIN_LEVEL)) {
+        // A new cluster starts its chain shortly, and a restarted node reports it shortly, so retry.
+        if error == ChainError::Off {
             return self.no_group();
         }
         chain_error(error)

@@ -9,7 +9,7 @@ use crate::peer::frame::RejectedPut;
 use crate::view::quorum_size;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::ETCD_GROUP;
-use mareedb_ipc::wire::stable::command::{Op, SCALE_LEVEL, Txn};
+use mareedb_ipc::wire::stable::command::{Op, Txn};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, Step};
 use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
 use mareedb_ipc::{Cell, EtcdUsage, Gauge};
@@ -176,15 +176,10 @@ impl DiskSpace {
 }
 
 impl Router {
-    /// Returns the limit for the history that the end of an etcd lease may write, if there is one (ETCD-16). Below
-    /// format level 5, each entry deletes only as many keys as fit in memory.
-    pub(crate) fn lease_history_bytes_max(&self) -> Option<u64> {
-        self.disk_space.history_bytes_max().filter(|_| self.view().is_some_and(|view| view.level >= SCALE_LEVEL))
-    }
-
-    /// Returns how many of `leases` etcd leases may end together, and the share of that limit for each.
+    /// Returns how many of `leases` etcd leases may end together, and the limit for the history that each may write, if
+    /// there is one (ETCD-16).
     pub(crate) fn share_lease_history(&self, leases: u64) -> (u64, Option<u64>) {
-        let Some(bytes) = self.lease_history_bytes_max() else { return (leases, None) };
+        let Some(bytes) = self.disk_space.history_bytes_max() else { return (leases, None) };
         // A lease that exceeds its share needs a round of its own, so the shares must not become small.
         let leases = leases.min(bytes / ALWAYS_ALLOWED_BYTES);
         (leases, Some(bytes / leases))

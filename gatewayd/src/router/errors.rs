@@ -132,12 +132,8 @@ pub(super) fn chain_error(error: ChainError) -> AttemptError {
     let message = sanitize(&error.to_string());
     let (code, remedy) = match error {
         ChainError::NoQuorum(_) => return AttemptError::NotProposed(ErrorCode::NoQuorum, message),
-        ChainError::NotReady(_) => return AttemptError::NotProposed(ErrorCode::NotReady, message),
+        ChainError::NotReady(_) | ChainError::Off => return AttemptError::NotProposed(ErrorCode::NotReady, message),
         ChainError::Quarantined(cause) => return AttemptError::Final(quarantined(&cause, false)),
-        ChainError::Off => (
-            ErrorCode::PreconditionFailed,
-            "When all nodes are on this release, finish the upgrade with maree-db-cli cluster finalize.",
-        ),
         ChainError::NotReached { .. } => (
             ErrorCode::NotFound,
             "Request only what a checkpoint of this cluster covers. If a checkpoint did cover this request, history \

@@ -7,7 +7,6 @@ use crate::auth::ReadConsistency;
 use crate::telemetry::metrics::Hop;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::stable::command::SCALE_LEVEL;
 use mareedb_ipc::wire::stable::etcd::{Page, PageQuery, Rejection, ScanPage, ScanQuery, Span};
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse};
@@ -41,19 +40,6 @@ fn is_quick(query: &ScanQuery) -> bool {
     query.page.revision.is_none() && query.page.span.single_key().is_some()
 }
 
-/// Converts a query for release 0.3.0, which reads only spans and reports the size of a value only by sending it.
-fn to_level_4(query: &ScanQuery) -> PageQuery {
-    let span = query.keys.first().map_or_else(|| query.page.span.clone(), |key| Span::new(key.clone(), Bytes::new()));
-    PageQuery { span, keys_only: false, ..query.page }
-}
-
-/// Converts the response to [`to_level_4`].
-fn from_level_4(query: &ScanQuery, mut page: Page) -> ScanPage {
-    page.next = query.keys.get(1).cloned().or(page.next);
-    let omitted = page.items.iter_mut().filter(|_| query.page.keys_only).map(|item| std::mem::take(&mut item.value));
-    ScanPage { value_bytes: omitted.map(|value| u32::try_from(value.len()).unwrap_or(u32::MAX)).collect(), page }
-}
-
 impl Router {
     /// Reads a single page, like [`Router::scan_etcd`].
     pub(crate) async fn read_etcd_page(
@@ -80,14 +66,8 @@ impl Router {
 
     /// Reads a page from this node's replica, however slow it is. Only a node without a replica asks the leader.
     pub(crate) async fn scan_own_etcd(&self, query: &ScanQuery, deadline: Instant) -> Result<ScanPage, ApiError> {
-        // There is no current view while consensusd restarts, and the older query cannot read a held revision.
-        let kind = match self.calls().last_complete_view().is_some_and(|view| view.level >= SCALE_LEVEL) {
-            true => LocalQueryKind::EtcdScan(query.clone()),
-            false => LocalQueryKind::EtcdPage(to_level_4(query)),
-        };
-        match self.query_etcd(kind, ReadConsistency::Local, deadline).await? {
+        match self.query_etcd(LocalQueryKind::EtcdScan(query.clone()), ReadConsistency::Local, deadline).await? {
             LocalQueryResponse::EtcdScan(page) => Ok(page),
-            LocalQueryResponse::EtcdPage(page) => Ok(from_level_4(query, page)),
             _ => Err(unexpected_response()),
         }
     }
@@ -180,17 +160,13 @@ impl Router {
         min_index: u64,
         until: Instant,
     ) -> Result<PageResult, AttemptError> {
-        let kind = match node.is_none() || self.view().is_some_and(|view| view.level >= SCALE_LEVEL) {
-            true => LocalQueryKind::EtcdScan(query.clone()),
-            false => LocalQueryKind::EtcdPage(to_level_4(query)),
-        };
+        let kind = LocalQueryKind::EtcdScan(query.clone());
         let started = self.enter(Some(trace), Hop::Read, node);
         let response =
             self.try_node(node, LocalQuery { group: ETCD_GROUP, epoch: 0, min_index, kind }, false, until).await?;
         self.leave(Some(trace), Hop::Read, started);
         match response {
             Ok(LocalQueryResponse::EtcdScan(page)) => Ok(Ok(page)),
-            Ok(LocalQueryResponse::EtcdPage(page)) => Ok(Ok(from_level_4(query, page))),
             Ok(_) => Err(AttemptError::Final(unexpected_response())),
             Err(LocalQueryError::Read(ReadError::Compacted { .. })) => Ok(Err(Rejection::Compacted)),
             Err(LocalQueryError::Read(ReadError::FutureRevision { .. })) => Ok(Err(Rejection::FutureRevision)),
@@ -199,27 +175,5 @@ impl Router {
             }
             Err(error) => Err(AttemptError::NotProposed(ErrorCode::NotReady, error.to_string())),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use mareedb_ipc::wire::Revision;
-    use mareedb_ipc::wire::stable::command::Item;
-
-    #[test]
-    fn release_0_3_is_asked_for_one_key_at_a_time_and_for_the_values_to_measure() {
-        let (span, at) = (Span::new("a".into(), "z".into()), Revision(7));
-        let page = PageQuery { span, revision: Some(at), limit: 9, keys_only: true, counts: false };
-        let query = ScanQuery { keys: vec!["c".into(), "b".into()], ..first_page(page) };
-        let sent = to_level_4(&query);
-        assert_eq!((sent.span.single_key(), sent.revision, sent.keys_only), (query.keys.first(), Some(at), false));
-
-        let (key, value, by) = ("c".into(), "123".into(), String::new());
-        let items = vec![Item { key, value, create_revision: at, mod_revision: at, version: 1, expiry: None, by }];
-        let found = from_level_4(&query, Page { items, count: 1, next: None, newest: at, applied_index: 1 });
-        assert!(found.page.items[0].value.is_empty());
-        assert_eq!((found.value_bytes, found.page.next.as_ref()), (vec![3], query.keys.last()));
     }
 }

@@ -5,7 +5,7 @@ use crate::limits::sizes::{check_length, etcd_key_bytes_max};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::bounds::{ETCD_KEY_BYTES_MAX, OUTCOME_BYTES_MAX};
 use mareedb_config::{Limits, MESSAGE_EXTRA_BYTES};
-use mareedb_ipc::wire::stable::command::{Op, OpResult, SCALE_LEVEL, Txn, TxnResult};
+use mareedb_ipc::wire::stable::command::{Op, OpResult, Txn, TxnResult};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, Span, Step};
 use mareedb_ipc::wire::stable::packed_steps;
 use std::fmt::Arguments;
@@ -73,7 +73,6 @@ impl Router {
     pub(crate) fn packs(&self, steps: &[Step]) -> bool {
         let elements = |step: &Step| if let Step::If { conditions, .. } = step { 1 + conditions.len() } else { 1 };
         steps.iter().map(elements).sum::<usize>() > UNPACKED_ELEMENTS_MAX
-            && self.calls().last_complete_view().is_some_and(|view| view.level >= SCALE_LEVEL)
     }
 
     /// Returns a transaction in the form that its command has.
@@ -90,18 +89,16 @@ impl Router {
     /// Checks the length of an etcd key that is written with a value of `value_bytes`. `field` names it in the error.
     pub(crate) fn check_etcd_key(&self, field: Arguments<'_>, key: &[u8], value_bytes: usize) -> Result<(), ApiError> {
         let limits = &self.config.limits;
-        let Err(too_long) = check_length(field, key, etcd_key_bytes_max(limits)) else { return Ok(()) };
+        if key.len() as u64 <= etcd_key_bytes_max(limits) {
+            return Ok(());
+        }
         let (bytes, max) = ((key.len() + value_bytes) as u64, pair_bytes_max(limits));
         if bytes > max || key.len() > ETCD_KEY_BYTES_MAX {
             let max = if bytes > max { max } else { ETCD_KEY_BYTES_MAX as u64 };
             let message = format!("{field} and its value are {bytes} bytes long; the limit is {max}");
             return Err(ApiError::new(ErrorCode::ValueTooLarge, message));
         }
-        check_length(field, key, long_key_bytes_max(limits))?;
-        if self.view().is_some_and(|view| view.level < SCALE_LEVEL) {
-            return Err(too_long.with_remedy("Finish the upgrade with `maree-db-cli cluster finalize`."));
-        }
-        Ok(())
+        check_length(field, key, long_key_bytes_max(limits))
     }
 }
 

@@ -14,7 +14,6 @@ use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::stable::command::{Item, Op, Txn};
 use mareedb_ipc::wire::stable::expiry::KeyLifetime;
 use mareedb_ipc::wire::stable::local_query::{LeaseStatus, LocalQueryKind, LocalQueryResponse};
-use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_planted::planted;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -109,14 +108,7 @@ impl Router {
             _ => ReadConsistency::Linearizable,
         };
         let forbidden = self
-            .lease_items(
-                lease,
-                |partition| !grant.can_write(self.reach_of_expiry(partition)),
-                |item| is_forbidden(item, &grant, &owner, usage),
-                1,
-                fresh,
-                || deadline,
-            )
+            .lease_items(lease, |_| true, |item| is_forbidden(item, &grant, &owner, usage), 1, fresh, || deadline)
             .await?;
         if forbidden.is_empty() { Ok(grant) } else { Err(self.deny_keys_of_lease(caller, &grant, lease, usage)) }
     }
@@ -200,9 +192,9 @@ impl Router {
         let matters = |partition: &PartitionRef| {
             let has_audited_keys = self.is_audited(Keys::Range(&partition.range.start, &partition.range.end));
             // PART-9: if only its `on_expiry` puts could be audited, a partition's outage does not stop the revocation.
-            let is_skipped = !has_audited_keys && self.allows_spanning() && self.is_down(partition.group);
+            let is_skipped = !has_audited_keys && self.is_down(partition.group);
             has_skipped.fetch_or(is_skipped, Ordering::Relaxed);
-            !is_skipped && self.is_audited(self.reach_of_expiry(partition))
+            !is_skipped
         };
         let items = match space {
             Space::Native => self.lease_items(lease, matters, has_audited, limit, fresh, || deadline).await?,
@@ -237,11 +229,6 @@ impl Router {
         find(ReadConsistency::Linearizable).await
     }
 
-    /// Returns the keys that an expiry in this partition may change.
-    pub(crate) fn reach_of_expiry<'a>(&self, partition: &'a PartitionRef) -> Keys<'a> {
-        if self.allows_spanning() { Keys::ALL } else { Keys::Range(&partition.range.start, &partition.range.end) }
-    }
-
     /// Returns the items of a lease that match `is_wanted`, without their values. Each partition is read until it has
     /// yielded `limit` items. `deadline` is called for each page.
     ///
@@ -274,7 +261,7 @@ impl Router {
         fresh: ReadConsistency,
         deadline: impl Fn() -> Instant,
     ) -> Result<Vec<Item>, ApiError> {
-        if fresh == ReadConsistency::Linearizable && !partition.group.is_etcd() && self.uses_tickets() {
+        if fresh == ReadConsistency::Linearizable && !partition.group.is_etcd() && self.is_partitioned() {
             let range = (partition.range.start.clone(), partition.range.end.clone());
             self.finish_transactions(&[range], deadline()).await?;
         }
@@ -306,15 +293,8 @@ impl Router {
                 .pop()
                 .is_some_and(|first| first.id == lease)
             {
-                let adopt = |partition: PartitionRef| async move {
-                    // The first partition may know a higher format level than this node's view.
-                    match self.uses_tickets()
-                        || self.replica_status(ReadConsistency::Linearizable, deadline).await?.level >= TICKET_LEVEL
-                    {
-                        true => self.share_lease(lease, &partition, deadline).await,
-                        false => self.write_in(&partition, "grant", Op::AdoptLease { lease }, deadline).await.map(drop),
-                    }
-                };
+                let adopt =
+                    |partition: PartitionRef| async move { self.share_lease(lease, &partition, deadline).await };
                 self.for_each_partition(&[(key.clone(), next_key(key))], deadline, adopt).await.map_err(|error| {
                     match error.code {
                         ErrorCode::NotFound => lease_unknown(lease),

@@ -2,17 +2,18 @@
 
 use super::errors::{consensus_error, local_query_error};
 use super::outage::LeaderWait;
-use super::{AttemptError, Leader, PartitionRef, RETRY_DELAY, Router};
+use super::{AttemptError, Leader, PartitionRef, Router};
 use crate::auth::ReadConsistency;
 use crate::peer::CallError;
 use crate::peer::frame::{Call, Reply};
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::stable::command::WATCH_LEVEL;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{
     LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse, ReplicaStatus,
 };
+use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId, NodeId, Revision};
+use mareedb_planted::planted;
 use std::pin::pin;
 use tokio::time::{Instant, timeout_at};
 
@@ -120,7 +121,15 @@ impl Router {
                 Leader::Local => None,
             },
         };
-        self.try_node(node, query, false, deadline).await?.map_err(|error| match error {
+        let response = self.try_node(node, query, false, deadline).await?;
+        // PART-6: until a replica has applied the migration, its revision may exceed the next ticket.
+        let is_unmigrated = matches!(&response, Ok(LocalQueryResponse::Status(status)) if status.level < TICKET_LEVEL);
+        planted!(SinglePartitionAdvanced => let is_unmigrated = false);
+        if is_unmigrated {
+            let reason = format!("the replica of {group} has not reached the cluster's format level yet");
+            return Err(AttemptError::NotProposed(ErrorCode::NotReady, reason));
+        }
+        response.map_err(|error| match error {
             LocalQueryError::Read(ReadError::WrongEpoch { .. }) => AttemptError::Final(super::outdated()),
             LocalQueryError::Quarantined(_) if without_data == WithoutData::AskLeader => {
                 AttemptError::NotProposed(ErrorCode::NotReady, error.to_string())
@@ -222,28 +231,6 @@ impl Router {
                 Ok(status)
             }
             _ => Err(unexpected_response()),
-        }
-    }
-
-    /// Returns [`Router::replica_status`] once the replica has logged format level 3.
-    pub(crate) async fn status_at_watch_level(
-        &self,
-        fresh: ReadConsistency,
-        deadline: Instant,
-    ) -> Result<ReplicaStatus, ApiError> {
-        self.await_watch_level(deadline).await?;
-        loop {
-            let status = self.replica_status(fresh, deadline).await?;
-            if status.level >= WATCH_LEVEL {
-                return Ok(status);
-            }
-            if self.is_bft() && status.level > 0 {
-                let reason = "this cluster was formed in BFT mode by a build without watches, and its format level \
-                     cannot be raised";
-                let remedy = "Take a backup, and restore it into a new cluster.";
-                return Err(ApiError::new(ErrorCode::Unsupported, reason).with_remedy(remedy));
-            }
-            self.wait_to_retry(RETRY_DELAY, deadline).await;
         }
     }
 }

@@ -10,7 +10,6 @@ pub(crate) mod errors;
 mod etcd;
 mod etcd_limits;
 mod expiry_across;
-mod format_level;
 mod leader;
 mod lease_ends;
 pub(crate) mod leases;
@@ -42,7 +41,6 @@ pub(crate) use partitions::{PartitionRef, is_outdated, outdated};
 pub(crate) use scan::RangePage;
 pub use staleness::Freshness;
 pub(crate) use tickets::{Closed, TicketTime};
-pub(crate) use write::FINALIZE_TO_SPAN;
 
 use crate::daemons::Calls;
 use crate::limits::admission::{Admission, Kind, Slot};

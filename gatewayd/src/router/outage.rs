@@ -100,7 +100,7 @@ impl Router {
     /// that issues their tickets.
     pub(crate) fn has_outage(&self, start: &[u8], end: &[u8]) -> bool {
         self.view().is_some_and(|view| {
-            let meta = view.group(META_GROUP).filter(|_| self.uses_tickets());
+            let meta = view.group(META_GROUP).filter(|_| self.is_partitioned());
             view.partitions_of(start, end).iter().any(|it| has_lost_majority(&view, it))
                 || meta.is_some_and(|meta| cannot_elect(&view, meta))
         })
@@ -126,7 +126,7 @@ impl Router {
         let is_lost = || {
             self.view().is_some_and(|view| {
                 let partitions = ranges.iter().flat_map(|(start, end)| view.partitions_of(start, end));
-                let meta = view.group(META_GROUP).filter(|_| self.uses_tickets());
+                let meta = view.group(META_GROUP).filter(|_| self.is_partitioned());
                 partitions.filter(|it| it.partition.is_some()).chain(meta).any(|group| lacks_majority(&view, group))
             })
         };

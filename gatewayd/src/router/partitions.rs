@@ -1,19 +1,15 @@
 //! Operations across partitions: finding the partitions of a range, querying each of them, and bringing them to a
-//! common revision. That takes a ticket (`tickets`) or, below format level 5, a log entry that advances the clock.
+//! common revision. That takes a ticket (`tickets`).
 
-use super::errors::outcome_error;
 use super::{AttemptError, RETRY_DELAY, Router, unexpected_response};
 use crate::auth::ReadConsistency;
 use bytes::Bytes;
-use futures::StreamExt;
 use futures::future::try_join_all;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::stable::command::{Command, Outcome, encode_command};
 use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse, ReplicaStatus};
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
 use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId, Revision};
-use mareedb_planted::planted;
 use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
@@ -62,7 +58,7 @@ fn partitions_in(view: Option<&ClusterView>, start: &[u8], end: &[u8]) -> Vec<Pa
 }
 
 impl Router {
-    /// Whether there are several partitions.
+    /// Whether there are several partitions, which then take their revisions from tickets.
     pub(crate) fn is_partitioned(&self) -> bool {
         self.calls.last_complete_view().is_some_and(|view| view.partitions().len() > 1)
     }
@@ -122,8 +118,7 @@ impl Router {
         }
     }
 
-    /// Records a revision that has been issued. Even without tickets, later writes through this node get higher
-    /// revisions in any partition.
+    /// Records a revision that has been issued. Later writes through this node get higher revisions in any partition.
     pub(crate) fn observe_revision(&self, revision: Revision) {
         if revision > self.highest_seen() {
             self.highest_seen.fetch_max(revision.0, Ordering::Relaxed);
@@ -172,109 +167,34 @@ impl Router {
         ranges: &[(Bytes, Bytes)],
         deadline: Instant,
     ) -> Result<Revision, ApiError> {
-        if self.uses_tickets() {
-            let ticket = self.take_ticket_for(ranges, deadline).await?;
-            return self.advance_all(ranges, ticket, deadline).await.map(|()| ticket);
+        if !self.is_partitioned() {
+            let clocks = self.clocks(ranges, ReadConsistency::Linearizable, deadline).await?;
+            // The query waits until this node learns of a split that it has missed.
+            if clocks.len() <= 1 {
+                return Ok(clocks.first().copied().unwrap_or_default());
+            }
         }
-        let clocks = self.clocks(ranges, ReadConsistency::Linearizable, deadline).await?;
-        let newest = clocks.iter().copied().max().unwrap_or_default();
-        planted!(SinglePartitionAdvanced if clocks.len() <= 1 => self.advance_all(ranges, newest, deadline).await?);
-        // MEM-6: a single partition has reached this revision, even if its local replica has restarted and is behind.
-        // It may also have replicas of an earlier release, which cannot decode the command that advances a clock.
-        if clocks.len() > 1 {
-            self.advance_all(ranges, newest, deadline).await?;
-        }
-        Ok(newest)
+        let ticket = self.take_ticket_for(ranges, deadline).await?;
+        self.close_all(ranges, ticket, deadline).await.map(|()| ticket)
     }
 
-    /// Ensures that no later write to these ranges gets a revision up to `revision`, which must have been issued.
-    pub(crate) async fn advance_all(
+    /// Ensures that no later write to these ranges of a split cluster gets a revision up to `revision`, which must have
+    /// been issued.
+    pub(super) async fn close_all(
         &self,
         ranges: &[(Bytes, Bytes)],
         revision: Revision,
         deadline: Instant,
     ) -> Result<(), ApiError> {
-        let uses_tickets = self.uses_tickets();
-        if uses_tickets {
-            self.cover_with_ticket(revision, deadline).await?;
-        }
+        self.cover_with_ticket(revision, deadline).await?;
         let reach = |partition: PartitionRef| async move {
             if self.status_of(&partition, ReadConsistency::Local, deadline).await?.revision < revision {
-                if uses_tickets {
-                    self.close(partition.group, revision, deadline).await?;
-                } else {
-                    self.advance(partition.group, revision, deadline).await?;
-                }
+                self.close(partition.group, revision, deadline).await?;
                 // Detect an earlier split, whose child has not been reached.
                 self.status_of(&partition, ReadConsistency::Linearizable, deadline).await?;
             }
             Ok(())
         };
         self.for_each_partition(ranges, deadline, reach).await.map(drop)
-    }
-
-    /// Returns whether any partition has reached a revision. Clocks must never be advanced to a revision that a client
-    /// invented.
-    pub(crate) async fn is_issued(&self, revision: Revision, deadline: Instant) -> Result<bool, ApiError> {
-        if self.uses_tickets() {
-            return self.confirm_revision(revision, deadline).await;
-        }
-        for fresh in [ReadConsistency::Local, ReadConsistency::Linearizable] {
-            while revision > self.highest_seen() {
-                let query = |partition: PartitionRef| async move { self.status_of(&partition, fresh, deadline).await };
-                let mut partitions = self.partitions(b"", b"");
-                // PART-9: partitions without a leader must not delay the others.
-                partitions.retain(|it| fresh == ReadConsistency::Linearizable || self.node_for(it.group).is_some());
-                partitions.sort_by_cached_key(|it| self.leader_of(it.group).is_err());
-                let queries: Vec<_> = partitions.into_iter().map(query).collect();
-                let mut queries = futures::stream::iter(queries).buffer_unordered(CONCURRENCY_MAX);
-                let mut failed = None;
-                while let Some(response) = queries.next().await {
-                    // A leaderless partition does not matter if another partition has reached the revision.
-                    if revision <= self.highest_seen() {
-                        return Ok(true);
-                    }
-                    failed = response.err().or(failed);
-                }
-                match failed {
-                    Some(error) if is_outdated(&error) && Instant::now() < deadline => {
-                        self.wait_to_retry(RETRY_DELAY, deadline).await
-                    }
-                    Some(error) => return Err(error),
-                    None => break,
-                }
-            }
-        }
-        Ok(revision <= self.highest_seen())
-    }
-
-    /// Advances a group's clock to a revision. This is idempotent.
-    pub(crate) async fn advance(&self, group: GroupId, to: Revision, deadline: Instant) -> Result<(), ApiError> {
-        let (command, connected_at) = (encode_command(&Command::Advance { to }), self.pauses.connection());
-        let timed_out =
-            ApiError::new(ErrorCode::NoQuorum, format!("the leader of partition {} did not respond in time", group.0));
-        let propose = || self.propose(None, group, command.clone(), connected_at, deadline);
-        match self.retry(propose, timed_out, deadline).await? {
-            Outcome::Ticked => Ok(()),
-            other => Err(outcome_error(other)),
-        }
-    }
-
-    /// Below format level 5, advances a partition from `newest` to the `revision` of a read if another partition has
-    /// issued it. An error makes the read try again.
-    pub(super) async fn advance_for_read(
-        &self,
-        group: GroupId,
-        newest: Revision,
-        revision: Revision,
-        deadline: Instant,
-    ) -> Result<(), AttemptError> {
-        let retry = |error: ApiError| AttemptError::NotProposed(error.code, error.message);
-        if !self.is_partitioned() || !self.is_issued(revision, deadline).await.map_err(retry)? {
-            return Ok(());
-        }
-        self.advance(group, revision, deadline).await.map_err(retry)?;
-        let reason = format!("the partition has applied nothing newer than revision {newest}");
-        Err(AttemptError::NotProposed(ErrorCode::NotReady, reason))
     }
 }

@@ -223,19 +223,13 @@ impl Router {
         let read = || ReadRequest { group, epoch, min_index: 0, query: query.clone() };
         // The reads at a revision are boxed, because they are rare and would dominate the size of every read's future.
         let result = match revision {
-            Some(revision) if self.uses_tickets() => {
+            Some(revision) if self.is_partitioned() => {
                 Box::pin(self.read_at_revision(trace, (read(), revision), freshness, awaits_revision, deadline)).await?
             }
-            _ => {
-                let result = self.read_replica(trace, read(), freshness, awaits_revision, deadline).await?;
-                if let (Ok(Err(ReadError::FutureRevision { newest })), Some(revision)) = (&result, revision) {
-                    Box::pin(self.advance_for_read(group, *newest, revision, deadline)).await?;
-                }
-                match result {
-                    Ok(Err(ReadError::Held)) => Box::pin(self.read_held(trace, read(), deadline)).await?,
-                    result => result,
-                }
-            }
+            _ => match self.read_replica(trace, read(), freshness, awaits_revision, deadline).await? {
+                Ok(Err(ReadError::Held)) => Box::pin(self.read_held(trace, read(), deadline)).await?,
+                result => result,
+            },
         };
         match result {
             Ok(Ok(response)) => Ok(response),

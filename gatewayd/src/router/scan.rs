@@ -39,7 +39,8 @@ impl Router {
         let authorized = self.authorize(caller, "range", query, freshness.of_policy(), deadline).await;
         let (query, permit) = authorized.map_err(|error| freshness.final_error(error))?;
         // PART-6: even within one partition, the revision must cover the writes to all others.
-        let needs_ticket = || freshness == Freshness::Linearizable && query.revision().is_none() && self.uses_tickets();
+        let needs_ticket =
+            || freshness == Freshness::Linearizable && query.revision().is_none() && self.is_partitioned();
         let found = match needs_ticket() {
             true => Err(outdated()),
             false => match self.read_partition(Kind::Other, start, &query, freshness, deadline).await {
@@ -74,7 +75,10 @@ impl Router {
     ) -> Result<RangePage, ApiError> {
         let scan = &query.as_sorted().ok_or_else(outdated)?;
         // The state at a revision is the same on all replicas, so only one that has not reached it needs its leader.
-        if freshness != Freshness::Linearizable && scan.revision.is_some() && self.uses_tickets() && !self.lacks_data()
+        if freshness != Freshness::Linearizable
+            && scan.revision.is_some()
+            && self.is_partitioned()
+            && !self.lacks_data()
         {
             return self.scan_at(query, scan, (scan.revision, freshness), deadline).await;
         }
@@ -139,7 +143,7 @@ impl Router {
             let clocks = self.clocks(ranges, crate::auth::ReadConsistency::Linearizable, deadline).await?;
             return Ok(clocks.into_iter().min().unwrap_or_default());
         }
-        match self.uses_tickets() {
+        match self.is_partitioned() {
             true => self.take_ticket_for(ranges, deadline).await,
             false => self.common_revision(ranges, deadline).await,
         }

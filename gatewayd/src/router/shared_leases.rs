@@ -33,7 +33,7 @@ impl Router {
         deadline: Instant,
     ) -> Result<Ranges, ApiError> {
         let all = vec![Default::default()];
-        if !self.uses_tickets() {
+        if !self.is_partitioned() {
             return Ok(all);
         }
         Ok(match self.shared_leases(LocalQueryKind::SharedLease { id }, fresh, deadline).await?.pop() {
@@ -91,13 +91,11 @@ impl Router {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::Caller;
     use crate::daemons::tests::later;
     use crate::router::tests::{TestNode, split_view};
     use mareedb_ipc::wire::GroupId;
     use mareedb_ipc::wire::gateway::FromConsensus;
     use mareedb_ipc::wire::stable::command::Outcome;
-    use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
     use mareedb_ipc::wire::view::GroupView;
 
     /// Returns a node whose third partition, from "t", has no leader.
@@ -143,16 +141,5 @@ mod tests {
             let sharing = node.serve(router.share_lease(7, &adopter, later()), |_, query| panic!("{query:?}"), apply);
             assert_eq!(sharing.await, expected);
         }
-    }
-
-    #[tokio::test]
-    async fn an_on_expiry_put_into_another_partition_is_rejected_until_the_upgrade_is_finalized() {
-        let (mut node, mut view) = (TestNode::new(Default::default()), split_view());
-        (view.level, view.saved_level) = (4, 4);
-        node.consensus_sends(&FromConsensus::View(Box::new(view)));
-        let on_expiry = Some(Box::new(OnExpiry { key: "n".into(), value: None }));
-        let put = Op::PutExpiring { key: "a".into(), value: "v".into(), lifetime: KeyLifetime::Ttl(5_000), on_expiry };
-        let error = node.router.write(Caller::internal(), "put", put.into(), None, None, later()).await.unwrap_err();
-        assert!(error.code == ErrorCode::TxnSpansPartitions && error.message.contains("on_expiry"), "{error}");
     }
 }

@@ -9,7 +9,6 @@ use crate::auth::ReadConsistency;
 use bytes::Bytes;
 use mareedb_api::ApiError;
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind};
-use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::{GroupId, Revision};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -33,7 +32,6 @@ struct Replica {
     complete: Revision,
     /// The oldest revision that it retains.
     oldest: Revision,
-    uses_tickets: bool,
     is_down: bool,
 }
 
@@ -52,8 +50,8 @@ impl Router {
         let of_down = replicas.iter().filter(|it| it.is_down).map(|it| it.complete).min();
         let mut revision = of_down.or_else(|| replicas.iter().map(|it| it.complete).max()).unwrap_or_default();
         let oldest = replicas.iter().map(|it| it.oldest).max().unwrap_or_default();
-        // Revisions that come from the partitions' own clocks do not order their writes.
-        if revision < oldest || !replicas.iter().all(|it| it.uses_tickets) {
+        // Only a split cluster can close a revision.
+        if revision < oldest || !self.is_partitioned() {
             return Ok(Agreement::Mixed(lowest));
         }
         let until = patience(deadline);
@@ -80,8 +78,7 @@ impl Router {
                 complete = closed.revision;
             }
         }
-        let uses_tickets = self.uses_tickets() && status.level >= TICKET_LEVEL;
-        Ok(Replica { group, complete, oldest: status.oldest, uses_tickets, is_down: self.is_down(group) })
+        Ok(Replica { group, complete, oldest: status.oldest, is_down: self.is_down(group) })
     }
 }
 
@@ -115,15 +112,14 @@ mod tests {
         let agreement = node.serve_queries(agreement, |_, query| match query.group.0 {
             1 => Ok(LocalQueryResponse::Status(first.clone())),
             _ if query.min_index > 0 && applied == Some(false) => Err(ReadError::NotApplied.into()),
-            _ => Ok(LocalQueryResponse::Status(ReplicaStatus { level: TICKET_LEVEL, ..status_at(5) })),
+            _ => Ok(LocalQueryResponse::Status(status_at(5))),
         });
         (agreement.await.unwrap(), closed)
     }
 
     #[tokio::test]
     async fn part_10_a_stale_range_is_read_where_the_unavailable_partition_is_complete() {
-        let first =
-            |revision, oldest| ReplicaStatus { level: TICKET_LEVEL, oldest: Revision(oldest), ..status_at(revision) };
+        let first = |revision, oldest| ReplicaStatus { oldest: Revision(oldest), ..status_at(revision) };
         let (snapshot, mixed) = (Agreement::At(Revision(5), None), Agreement::Mixed(Revision(5)));
         assert_eq!(agreement_with(first(9, 1), None).await.0, snapshot);
         assert_eq!(agreement_with(first(3, 1), None).await.0, snapshot, "the leader closes the revision");
@@ -131,6 +127,5 @@ mod tests {
         let (agreement, closed) = agreement_with(first(3, 1), Some(true)).await;
         assert!(closed > Revision(5) && agreement == Agreement::At(closed, None), "{agreement:?}");
         assert_eq!(agreement_with(first(9, 6), None).await.0, mixed, "the revision has been compacted");
-        assert_eq!(agreement_with(ReplicaStatus { level: 4, ..first(9, 1) }, None).await.0, mixed);
     }
 }

@@ -7,7 +7,6 @@ use crate::auth::ReadConsistency;
 use crate::peer::frame::{Call, Reply};
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::{GroupId, META_GROUP, Revision, era};
 use mareedb_ipc::world::uptime_us;
 use parking_lot::Mutex;
@@ -30,7 +29,7 @@ pub(super) struct Tickets {
     requested_us: AtomicU64,
     /// The highest closed revision of each partition.
     closed: Mutex<HashMap<GroupId, KnownClosed>>,
-    /// The partitions that are known to have reached the format level of tickets, and the time at which that was seen.
+    /// The partitions that are known to use tickets, and the time at which that was seen.
     raised: Mutex<HashMap<GroupId, u64>>,
 }
 
@@ -60,11 +59,6 @@ pub(crate) enum TicketTime {
 }
 
 impl Router {
-    /// Whether the partitions take their revisions from tickets.
-    pub(crate) fn uses_tickets(&self) -> bool {
-        self.calls.last_complete_view().is_some_and(|view| view.level >= TICKET_LEVEL && view.partitions().len() > 1)
-    }
-
     pub(super) fn highest_ticket(&self) -> Revision {
         Revision(self.tickets.highest.load(Ordering::Relaxed))
     }
@@ -90,21 +84,17 @@ impl Router {
         Ok(ticket)
     }
 
-    /// Takes a ticket for reading these ranges. While an upgrade is being finalized, a partition may still take its
-    /// revisions from a clock, and the ticket must exceed those too.
+    /// Takes a ticket for reading these ranges. It first waits for their partitions to be migrated, because an earlier
+    /// ticket may be below a revision that one of them took from its clock.
     pub(super) async fn take_ticket_for(
         &self,
         ranges: &[(Bytes, Bytes)],
         deadline: Instant,
     ) -> Result<Revision, ApiError> {
         let observe = |partition: PartitionRef| async move {
-            for fresh in [ReadConsistency::Local, ReadConsistency::Linearizable] {
-                if self.tickets.raised.lock().contains_key(&partition.group) {
-                    break;
-                }
-                if self.status_of(&partition, fresh, deadline).await?.level >= TICKET_LEVEL {
-                    self.tickets.raised.lock().entry(partition.group).or_insert_with(uptime_us);
-                }
+            if !self.tickets.raised.lock().contains_key(&partition.group) {
+                self.status_of(&partition, ReadConsistency::Local, deadline).await?;
+                self.tickets.raised.lock().entry(partition.group).or_insert_with(uptime_us);
             }
             Ok(())
         };
@@ -113,7 +103,7 @@ impl Router {
     }
 
     /// Returns whether all future tickets are known to exceed `revision`. While the meta group is unavailable, this
-    /// node's replicas may show that, because a partition that uses tickets stays below the next one (PART-6).
+    /// node's replicas may show that, because each partition stays below the next one (PART-6).
     async fn has_ticket_for(&self, revision: Revision, deadline: Instant) -> bool {
         if revision > self.highest_ticket() && self.is_down(META_GROUP) {
             let until = deadline.min(Instant::now() + SEARCH_TIMEOUT);
@@ -121,7 +111,6 @@ impl Router {
                 if self.has_local_replica(partition.group)
                     && !self.lacks_data_of(partition.group)
                     && let Ok(status) = self.status_of(&partition, ReadConsistency::Local, until).await
-                    && status.level >= TICKET_LEVEL
                 {
                     self.tickets.highest.fetch_max(status.revision.0, Ordering::Relaxed);
                 }
@@ -131,7 +120,7 @@ impl Router {
     }
 
     /// Returns whether a client's revision has been issued. If so, it may be closed afterwards.
-    pub(super) async fn confirm_revision(&self, revision: Revision, deadline: Instant) -> Result<bool, ApiError> {
+    pub(crate) async fn confirm_revision(&self, revision: Revision, deadline: Instant) -> Result<bool, ApiError> {
         if self.has_ticket_for(revision, deadline).await {
             return Ok(true);
         }
@@ -151,16 +140,8 @@ impl Router {
         revision: Revision,
         deadline: Instant,
     ) -> Result<bool, ApiError> {
-        if let Some(result) = self.unless_majority_lost(ranges, self.advance_all(ranges, revision, deadline)).await {
-            return result.map(|()| true);
-        }
-        let level = |partition: PartitionRef| async move {
-            Ok(self.status_of(&partition, ReadConsistency::Local, deadline).await?.level)
-        };
-        if self.for_each_partition(ranges, deadline, level).await?.iter().all(|level| *level >= TICKET_LEVEL) {
-            return Ok(false);
-        }
-        self.advance_all(ranges, revision, deadline).await.map(|()| true)
+        let closed = self.unless_majority_lost(ranges, self.close_all(ranges, revision, deadline)).await;
+        Ok(closed.transpose()?.is_some())
     }
 
     /// Takes a ticket unless this node has one that is at least `revision`, which a partition must have issued.
@@ -318,6 +299,18 @@ mod tests {
         assert_eq!(router.recently_closed(&all, Duration::ZERO), None);
         router.pauses.on_missed_pause(hour);
         assert_eq!(router.recently_closed(&all, hour), None);
+    }
+
+    #[tokio::test]
+    async fn part_6_a_range_takes_its_ticket_only_after_its_partitions_are_migrated() {
+        let mut node = TestNode::new(Config::default());
+        node.consensus_sends(&FromConsensus::View(Box::new(split_view())));
+        let (router, second) = (node.router.clone(), [("m".into(), Bytes::new())]);
+        let from_clock = Revision::from_unix_ms(9_000);
+        let mut statuses = [status_at(from_clock.0), ReplicaStatus { level: 4, ..status_at(1) }].to_vec();
+        let ticket = router.take_ticket_for(&second, later());
+        let ticket = node.serve_queries(ticket, |_, _| Ok(LocalQueryResponse::Status(statuses.pop().unwrap())));
+        assert!(ticket.await.unwrap() > from_clock, "PART-6");
     }
 
     #[tokio::test]

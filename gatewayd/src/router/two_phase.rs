@@ -16,7 +16,6 @@ use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::once::{Attempt, Failure, Request, WriteState};
 use mareedb_ipc::two_phase::{self, Acquisition, Coordinator, End, Partition, Proposal, Retry, Step, Transaction};
 use mareedb_ipc::wire::stable::command::{Command, Outcome, TxnResult, encode_command};
-use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_ipc::wire::stable::two_phase::{HEARTBEAT_MS, HOLD_MS, PARTICIPANTS_MAX, TxnId, hold_ms};
 use mareedb_ipc::wire::{GroupId, META_GROUP, RandomId, encoded_len};
 use std::collections::BTreeSet;
@@ -103,11 +102,6 @@ impl Drop for ReleaseOnCancel<'_> {
 }
 
 impl Router {
-    /// Whether a request may span partitions, which it may once the upgrade to format level 5 is finalized.
-    pub(crate) fn allows_spanning(&self) -> bool {
-        self.view().is_some_and(|view| view.bft.is_none() && view.may_have_level(TICKET_LEVEL))
-    }
-
     /// Applies an authorized transaction once, at one revision in all of its partitions. `allow_retry` is awaited
     /// before each further attempt. The errors are those of [`Router::write`].
     pub(super) async fn transact_across<F: Future<Output = Result<(), ApiError>>>(
@@ -117,7 +111,7 @@ impl Router {
         allow_retry: impl Fn() -> F,
         deadline: Instant,
     ) -> Result<TxnResult, ApiError> {
-        self.await_level(TICKET_LEVEL, deadline).await?;
+        self.await_metadata(deadline).await?;
         let (home, extent) = (two_phase::home_key(&transaction.txn), two_phase::extent(&transaction.txn));
         let trace = Trace::start(self, operation, &home);
         let connected_at = self.pauses.connection();
@@ -153,7 +147,7 @@ impl Router {
                     (AttemptError::NotProposed(ErrorCode::Overloaded, no_capacity().message), None)
                 }
                 End::Retry(Retry::Blocked(key)) => (blocked(), Some(key)),
-                End::Retry(Retry::Outdated) => (not_ready("one of its partitions is being split or upgraded"), None),
+                End::Retry(Retry::Outdated) => (not_ready("one of its partitions is being split or migrated"), None),
                 End::Retry(Retry::Late) => {
                     driver.times_late = driver.times_late.saturating_add(1);
                     (not_ready("it did not commit before its holds expired"), None)

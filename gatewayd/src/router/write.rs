@@ -10,7 +10,6 @@ use crate::limits::pauses::ConnectedAt;
 use crate::limits::responses::results;
 use crate::peer::frame::{Call, Reply};
 use crate::telemetry::metrics::Hop;
-use crate::text::display_key;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::MESSAGE_EXTRA_BYTES;
@@ -29,9 +28,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
-/// The remedy for a request that spans partitions before the upgrade is finalized.
-pub(crate) const FINALIZE_TO_SPAN: &str = "Requests can span partitions once the upgrade is finalized. When all nodes \
-    are online and on this release, run maree-db-cli cluster finalize.";
 const BLOCKED: &str = "the request was not executed: transactions across partitions hold its keys or its lease";
 
 /// For each group, the lock that a request holds while it opens the session.
@@ -99,7 +95,7 @@ impl Router {
                         Err(error) => break Err(error),
                     }
                 }
-                Err(error) if error.code == ErrorCode::TxnSpansPartitions && self.allows_spanning() => {
+                Err(error) if error.code == ErrorCode::TxnSpansPartitions => {
                     break Box::pin(self.write_across(&write, deadline)).await;
                 }
                 result => break result,
@@ -160,7 +156,7 @@ impl Router {
         Ok(result)
     }
 
-    /// Selects the partition for a write, or fails with TXN_SPANS_PARTITIONS if it needs several.
+    /// Selects the partition for a write, or fails with TXN_SPANS_PARTITIONS if it needs [`Router::write_across`].
     fn route(&self, write: &Write<'_>, key: &[u8], rejected_by: Option<GroupId>) -> Result<PartitionRef, AttemptError> {
         let partition = match write.partition {
             Some(_) if rejected_by.is_some() => return Err(AttemptError::Final(super::outdated())),
@@ -169,14 +165,9 @@ impl Router {
             None => self.group_of(key)?.0,
         };
         let (txn, range) = (&**write.txn, &partition.range);
-        let is_routable = match (txn.is_within(range), deletes_beyond(txn, range)) {
-            (true, false) => true,
-            (_, deletes_beyond) if self.allows_spanning() => txn.has_keys_within(range) && !deletes_beyond,
-            // The partition may have the outcome of an attempt from before the split.
-            (is_within, _) => is_within || (write.idempotency.is_some() && rejected_by != Some(partition.group)),
-        };
-        if !is_routable {
-            return Err(AttemptError::Final(spans_partitions(write.txn, key, partition.group)));
+        if deletes_beyond(txn, range) || !txn.has_keys_within(range) {
+            let reason = format!("the transaction has keys outside {}", partition.group);
+            return Err(AttemptError::Final(ApiError::new(ErrorCode::TxnSpansPartitions, reason)));
         }
         Ok(partition)
     }
@@ -198,13 +189,8 @@ impl Router {
     }
 
     async fn write_by(&self, write: &Write<'_>, deadline: Instant) -> Result<TxnResult, ApiError> {
-        let Write { by, operation, txn, .. } = *write;
+        let Write { operation, txn, .. } = *write;
         let connected_at = self.pauses.connection();
-        let needs_level = txn.needs_watch_level() || !by.is_empty();
-        if needs_level {
-            // MEM-6: a node that does not know the operation would crash on it.
-            self.await_watch_level(deadline).await?;
-        }
         let key = match write.partition {
             Some(partition) if !partition.group.is_etcd() => partition.range.start.clone(),
             _ => first_key(txn),
@@ -248,7 +234,7 @@ impl Router {
                 }
                 Ok((group, session, outcome)) => {
                     self.sessions.on_outcome(group, session, &outcome);
-                    let attempt = Attempt::of_outcome(&outcome, needs_level).ok_or_else(|| outcome_error(outcome))?;
+                    let attempt = Attempt::of_outcome(&outcome, true).ok_or_else(|| outcome_error(outcome))?;
                     let reason = match attempt {
                         Attempt::SessionUnknown => "the gateway's session had expired",
                         Attempt::WrongPartition => {
@@ -256,7 +242,7 @@ impl Router {
                             "the key's partition accepts no writes until its split is complete"
                         }
                         Attempt::Blocked => BLOCKED,
-                        _ => "the partition has not enabled the required format level yet",
+                        _ => "the partition has not reached the cluster's format level yet",
                     };
                     (attempt, AttemptError::NotProposed(ErrorCode::NotReady, reason.into()))
                 }
@@ -421,23 +407,6 @@ fn deletes_beyond(txn: &Txn, range: &KeyRange) -> bool {
 /// Returns the error for an attempt that has met the hold of a transaction.
 pub(super) fn blocked() -> AttemptError {
     AttemptError::NotProposed(ErrorCode::NotReady, BLOCKED.into())
-}
-
-/// Returns the error for a write whose `key` is in `group`, and which has other keys that are not.
-fn spans_partitions(txn: &Txn, key: &[u8], group: GroupId) -> ApiError {
-    let key = display_key(key);
-    let reason = match (&txn.compare[..], &txn.success[..], &txn.failure[..]) {
-        ([], [Op::PutExpiring { on_expiry: Some(put), .. }], []) => format!(
-            "the key was not written because on_expiry must write to the same partition: {key} is in {group}, but {} \
-             is not",
-            display_key(&put.key)
-        ),
-        _ => format!(
-            "the transaction was not executed because its keys are in more than one partition: {key} is in {group}, \
-             but some other keys are not"
-        ),
-    };
-    ApiError::new(ErrorCode::TxnSpansPartitions, reason).with_remedy(FINALIZE_TO_SPAN)
 }
 
 /// Returns the error for an attempt that the deadline has interrupted.

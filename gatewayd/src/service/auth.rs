@@ -2,7 +2,7 @@
 
 use crate::auth::caller::{TOKEN_PREFIX, token_hash};
 use crate::auth::password::{PASSWORD_BYTES, random};
-use crate::auth::policy::{has_etcd_permissions, is_used, mode_of, needs_scale_level};
+use crate::auth::policy::{is_used, mode_of};
 use crate::auth::{Caller, Policy, ReadConsistency, Requirement, Secrets, Transport, apply, etcd_accounts};
 use crate::router::Router;
 use crate::service::cluster::{ClusterAdmin, precondition};
@@ -14,7 +14,6 @@ use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::TlsMode;
 use mareedb_ipc::wire::decode_first;
-use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, SCALE_LEVEL};
 use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::stable::members::{AUDIT_RECORD_PREFIX, AuditRecord, MembersAction};
 use mareedb_ipc::world::wall_ms;
@@ -189,10 +188,6 @@ impl AuthService {
         edit: PolicyEdit<'_, E>,
         deadline: Instant,
     ) -> Result<u64, E> {
-        if !self.router.is_bft() {
-            // MEM-6: a node whose release does not support users would not authenticate any client.
-            self.router.await_watch_level(deadline).await?;
-        }
         loop {
             let before = Policy::decode(self.router.newest_policy(deadline).await?);
             if !matches!(caller.client.transport, Transport::Socket | Transport::Internal) {
@@ -208,15 +203,9 @@ impl AuthService {
             if next == before.document {
                 return Ok(next.number);
             }
-            if has_etcd_permissions(&next) && !self.router.is_bft() {
-                // MEM-6: a node of release 0.2.0 would drop these permissions with its next change to the policy.
-                self.router.await_level(ETCD_LEVEL, deadline).await?;
-            }
-            // A BFT node accepts users before it joins a cluster, and no older release has used its data then.
-            let is_new = self.router.is_bft() && self.router.view().is_some_and(|view| view.me.cluster.is_none());
-            if needs_scale_level(&next) && !is_new {
-                // MEM-6: a node of release 0.3.0 could neither enforce nor change this policy.
-                self.router.await_level(SCALE_LEVEL, deadline).await?;
+            if !self.router.is_bft() {
+                // MEM-12: the following checks need all members.
+                self.router.await_metadata(deadline).await?;
             }
             // As in etcd, the etcd accounts do not need TLS.
             if !before.is_used() && (is_used(&next) || next.etcd == before.document.etcd) {

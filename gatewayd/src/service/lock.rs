@@ -6,7 +6,7 @@
 
 use crate::auth::{Caller, Keys, ReadConsistency, Requirement};
 use crate::limits::pauses;
-use crate::router::{FINALIZE_TO_SPAN, Freshness, Router, about_to_stop, unexpected_response};
+use crate::router::{Freshness, Router, about_to_stop, unexpected_response};
 use crate::service::kv::{KvService, remaining_ms};
 use crate::service::lease::LeaseService;
 use crate::service::watch::{Watch, WatchService};
@@ -16,7 +16,6 @@ use mareedb_api::keys::lease_in_name;
 use mareedb_api::v1::compare::Target;
 use mareedb_api::{ApiError, ErrorCode, IDEMPOTENCY_KEY_BYTES_MAX, v1};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
 use mareedb_trust::hash::sha256;
 use std::sync::Arc;
@@ -47,13 +46,13 @@ fn is_detached(name: &[u8], item: &v1::Item) -> bool {
     named.is_some_and(|lease| item.key == key_of(name, lease))
 }
 
-/// Whether a key that was detached from its lease keeps its queue position. `level_since` is `None` below format
-/// level 4.
+/// Whether a key that was detached from its lease keeps its queue position. `level_since` is the revision at which the
+/// cluster reached format level 4.
 ///
-/// LEASE-7: from level 4 on, a detached key gets a new fencing token. A key that predates that level may still have a
-/// holder's token, so it keeps its position until it is deleted.
-fn keeps_position(item: &v1::Item, level_since: Option<Revision>) -> bool {
-    level_since.is_none_or(|since| item.create_revision < since.0)
+/// LEASE-7: a detached key gets a new fencing token. A key that was stored before that level may still have a holder's
+/// token, so it keeps its position until it is deleted.
+fn keeps_position(item: &v1::Item, level_since: Revision) -> bool {
+    item.create_revision < level_since.0
 }
 
 /// The idempotency key of the grant for a request with `ttl_ms`. It covers the lock's name and value, which are not
@@ -86,18 +85,6 @@ impl LockService {
         Arc::new(LockService { router, kv, leases, watches })
     }
 
-    /// Rejects a lock whose queue spans partitions, for a cluster without transactions across them. Writes to two
-    /// partitions may get the same revision, and so the same fencing token (LEASE-5).
-    fn check_queue_in_one_partition(&self, name: &[u8]) -> Result<(), ApiError> {
-        let [start, end] = queue_range(name);
-        if self.router.partitions(&start, &end).len() == 1 {
-            return Ok(());
-        }
-        let reason =
-            format!("{} cannot be used as a lock name: its queue would span a partition boundary", display_key(name));
-        Err(ApiError::new(ErrorCode::TxnSpansPartitions, reason).with_remedy(FINALIZE_TO_SPAN))
-    }
-
     /// Returns the holder of a lock, followed by its waiters.
     pub(crate) async fn holders(
         &self,
@@ -120,11 +107,10 @@ impl LockService {
         let is_wanted = |item: &v1::Item| is_in_queue(name, item) || is_detached(name, item);
         // The memory is held across the query below. A response is charged right after this returns, without a wait.
         let (mut items, revision, _memory) = self.kv.collect(caller, range, is_wanted, deadline).await?;
-        let may_have_level = self.router.view().is_some_and(|view| view.may_have_level(PARTITION_LEVEL));
-        if may_have_level && items.iter().any(|item| is_detached(name, item)) {
+        if items.iter().any(|item| is_detached(name, item)) {
             let query = LocalQueryKind::PartitionLevelSince;
             let response = self.router.query_first_partition(query, ReadConsistency::Linearizable, deadline).await?;
-            let LocalQueryResponse::PartitionLevelSince(since) = response else {
+            let LocalQueryResponse::PartitionLevelSince(Some(since)) = response else {
                 return Err(unexpected_response());
             };
             items.retain(|item| is_in_queue(name, item) || keeps_position(item, since));
@@ -149,9 +135,6 @@ impl LockService {
         self.router
             .allow(caller, "lock", Requirement::Write(Keys::Prefix(&queue)), ReadConsistency::Linearizable, deadline)
             .await?;
-        if !self.router.allows_spanning() {
-            self.check_queue_in_one_partition(&request.name)?;
-        }
         let max = self.router.config.limits.timeout_ms_max;
         if request.wait_ms > max {
             return Err(ApiError::bad_request(format!("wait_ms is {}, but the limit is {max}", request.wait_ms))
@@ -276,8 +259,7 @@ impl LockService {
         let key = key_of(&request.name, lease);
         // LEASE-5: if a boundary lies between the ends of the queue, the put becomes a transaction across partitions.
         // It then has a revision, and thus a token, that no other one has.
-        let may_span = self.router.allows_spanning();
-        let ends = if may_span { queue_range(&request.name).to_vec() } else { Vec::new() };
+        let ends = if self.router.is_bft() { Vec::new() } else { queue_range(&request.name).to_vec() };
         // An existing key keeps its create_revision and thus its position. Only the request that last wrote it may
         // remove it.
         let put = (key.clone(), request.value.clone(), lease);
@@ -286,10 +268,6 @@ impl LockService {
             let deadline = self.router.deadline(timeout_ms)?;
             // LEASE-5: a single read shows both that this request's key still exists and that no key is older.
             let queue = self.queue_of(caller, &request.name, true, deadline).await?;
-            if !may_span {
-                // The partition may have been split during the wait.
-                self.check_queue_in_one_partition(&request.name)?;
-            }
             let Some(position) = queue.items.iter().position(|item| item.key == key) else {
                 let reason = format!(
                     "{} was deleted, or its lease expired or was revoked, while the request was waiting for the lock",
@@ -381,7 +359,7 @@ mod tests {
         let items = [&held, &overwritten, &application_key];
         assert_eq!(items.map(|item| is_in_queue(b"job", item)), [true, false, false]);
         assert_eq!(items.map(|item| is_detached(b"job", item)), [false, true, false]);
-        let levels = [None, Some(Revision(lease + 2)), Some(Revision(lease))];
-        assert_eq!(levels.map(|since| keeps_position(&overwritten, since)), [true, true, false]);
+        let levels = [Revision(lease + 2), Revision(lease)];
+        assert_eq!(levels.map(|since| keeps_position(&overwritten, since)), [true, false]);
     }
 }

@@ -9,7 +9,6 @@ use crate::view::{count_voters, node_name};
 use bytes::Bytes;
 use mareedb_api::values::Power;
 use mareedb_api::{ApiError, ErrorCode, SCHEMA_VERSION, v1};
-use mareedb_ipc::wire::stable::command::{PARTITION_LEVEL, SCALE_LEVEL};
 use mareedb_ipc::wire::stable::members::MembersAction;
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, PartitionAction};
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
@@ -86,9 +85,7 @@ pub(super) async fn change(
 ) -> Result<v1::PartitionList, ApiError> {
     let deadline = cluster.router.deadline(timeout_ms)?;
     if !cluster.router.is_bft() {
-        // A leader at an earlier format level would not understand the request.
-        let level = if matches!(action, PartitionAction::Recover { .. }) { SCALE_LEVEL } else { PARTITION_LEVEL };
-        cluster.router.await_level(level, deadline).await?;
+        cluster.router.await_metadata(deadline).await?;
     }
     cluster.change_members(caller, MembersAction::Partition(action), deadline).await?;
     let until = deadline.min(Instant::now() + VIEW_TIMEOUT);
@@ -105,8 +102,7 @@ pub(super) async fn change(
 /// the check does not complete by `deadline`, the decision is left to the partition.
 async fn check_split(router: &Router, at: &Bytes, deadline: Instant) -> Result<(), ApiError> {
     let parent = router.partition_of(at);
-    let is_supported = router.view().is_some_and(|view| view.bft.is_none() && view.level >= SCALE_LEVEL);
-    if is_supported
+    if !router.is_bft()
         && parent.range.start != at
         && router.leader_of(parent.group).is_ok()
         && router.status_of(&parent, ReadConsistency::Linearizable, deadline).await.is_ok_and(|it| it.is_restoring)

@@ -1,14 +1,12 @@
 //! Tests certificates that other tools have issued: those of an etcd cluster, and the Secrets of cert-manager.
 
-use super::{EtcdClient, await_etcd, serving_etcd};
+use super::{EtcdClient, serving_etcd};
 use crate::security::audit::await_line;
 use crate::security::{add_user, assert_fails, command, require_tls, run_as_root};
 use crate::support::peer::{Peer, non_member};
 use crate::support::pki::KeyFormat::{EcdsaPkcs8, EcdsaSec1, RsaPkcs1, RsaPkcs8};
 use crate::support::pki::{ForeignCa, YEAR, subject, with_names};
-use crate::support::releases::{released_server, this_server};
-use crate::support::{TIMEOUT, TestCluster, await_healthy, await_json, metric, poll_until, stop};
-use crate::support::{plain_test_cluster_of, test_cluster};
+use crate::support::{TIMEOUT, TestCluster, await_json, metric, poll_until, test_cluster};
 use mareedb_client::{Credentials, Security, read_pem_file};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::tls::{Authority, set_security};
@@ -210,31 +208,4 @@ async fn a_secret_of_cert_manager_is_used_and_renewed_as_it_is_mounted() {
     }
     let install = format!("cert install {}", issuer.path("tls.pem").display());
     assert_fails(&mut command(node, &install), "separate files");
-}
-
-/// MEM-6
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "runs in ./test --long"]
-async fn a_common_name_works_beside_members_of_the_previous_release() {
-    let Some(released) = released_server("0.3.0") else { return };
-    let (dir, testbed) = (tempfile::tempdir().unwrap(), plain_test_cluster_of(released, 3, ""));
-    let (ours, theirs) = (require_tls(&testbed), ForeignCa::new(dir.path()));
-    let mut testbed = serving_etcd(testbed).await;
-    theirs.issue("server", &with_names(subject("etcd", YEAR), &hosts(&testbed), &[]), RsaPkcs1);
-    // The leadership moves to a node of the previous release, to which the writes are then forwarded.
-    let node = &mut testbed.cluster.nodes[0];
-    stop(node);
-    node.set_executable(this_server());
-    theirs.install(node, &ours);
-    node.start().unwrap();
-    await_healthy(&testbed).await;
-    await_etcd(&testbed).await;
-
-    let fixture = Fixture { testbed: &testbed, ours, theirs };
-    fixture.admin(&format!("user add {KUBE} --no-password --etcd-write /registry/"));
-    fixture.admin("auth close");
-    let kube = fixture.theirs.issue("kube", &subject(KUBE, YEAR), RsaPkcs1);
-    assert_eq!(fixture.put(Some(&kube), None, "/registry/k").await, Ok(()));
-    assert_eq!(fixture.put(Some(&kube), None, "/service/k").await, Err(DENIED.into()));
-    assert_fails(&mut command(fixture.node(), "user add system:patroni --no-password"), "cluster finalize");
 }

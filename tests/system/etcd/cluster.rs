@@ -1,13 +1,13 @@
-//! Tests the etcd group through the life of a cluster: creation, leadership, membership changes, TamperLock, upgrades
-//! and recovery.
+//! Tests the etcd group through the life of a cluster: creation, leadership, membership changes, TamperLock and
+//! recovery.
 
 use super::{EtcdClient, await_etcd, bytes, etcd_cluster, serving_etcd};
 use crate::cluster::healing::quarantine_all_nodes;
 use crate::cluster::members::{await_members, form_cluster, restart_empty, with_spares};
-use crate::support::releases::{released_server, this_server};
+use crate::support::releases::this_server;
 use crate::support::{
-    TIMEOUT, TestCluster, await_healthy, await_json, await_one_leader, cli_path, healthy, healthy_three,
-    plain_test_cluster_of, poll_until, put_file, recover, run, run_ok, stop, stop_and_verify_data,
+    TIMEOUT, TestCluster, await_json, await_one_leader, cli_path, healthy_three, plain_test_cluster_of, poll_until,
+    put_file, recover, run, run_ok, stop, stop_and_verify_data,
 };
 use mareedb_api::etcd as pb;
 use mareedb_client::Credentials;
@@ -269,27 +269,6 @@ async fn a_divergent_replica_is_rebuilt_with_its_history() {
     await_chain(first, |chain| chain["agreeing"] == 3 && chain["nodes"][2]["is_unconfirmed"] != true).await;
     let rebuilt = run_ok(first, &["tamperlock", "rebuild", "node2", "--group", "etcd", "--limit", "1m"]);
     assert!(rebuilt.contains("Group etcd: node2 was rebuilt"), "{rebuilt}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "runs in ./test --long"]
-async fn an_upgraded_cluster_gets_the_group_when_it_is_finalized() {
-    let Some(released) = released_server("0.2.0") else { return };
-    let mut testbed = healthy(plain_test_cluster_of(released, 3, "")).await;
-    for index in 0..3 {
-        let node = &mut testbed.cluster.nodes[index];
-        stop(node);
-        node.set_executable(this_server());
-        node.enable_etcd().unwrap();
-        node.start().unwrap();
-        await_healthy(&testbed).await;
-    }
-    let first = &testbed.cluster.nodes[0];
-    assert_eq!(range(first, "k", 0).await.unwrap_err().code(), Code::Unavailable);
-    assert_eq!(first.get_json(PARTITIONS).await.unwrap()["etcd"], Value::Null);
-    run_ok(first, &["cluster", "finalize"]);
-    await_etcd(&testbed).await;
-    assert_eq!(put(first, "k", "etcd").await, 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

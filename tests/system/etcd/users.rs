@@ -3,8 +3,7 @@
 use super::{EtcdClient, bytes, serving_etcd};
 use crate::security::audit::await_line;
 use crate::security::{add_user, assert_fails, command, require_tls, run, run_as_root, token};
-use crate::support::releases::{released_server, this_server};
-use crate::support::{TIMEOUT, await_healthy, healthy, plain_test_cluster_of, poll_until, stop, test_cluster};
+use crate::support::{TIMEOUT, test_cluster};
 use mareedb_api::etcd as pb;
 use mareedb_ipc::wire::ETCD_GROUP;
 use mareedb_testbed::cluster::Node;
@@ -260,30 +259,4 @@ impl Fixture<'_> {
         let reason = end.map_or_else(|status| status.message().into(), |response| response.unwrap().cancel_reason);
         assert!(reason.ends_with(INVALID_TOKEN), "{reason}");
     }
-}
-
-/// MEM-6
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "runs in ./test --long"]
-async fn etcd_permissions_wait_for_the_upgrade_and_the_policy_stays_readable_by_the_previous_release() {
-    let Some(released) = released_server("0.2.0") else { return };
-    let mut testbed = healthy(plain_test_cluster_of(released.clone(), 1, "")).await;
-    add_user(&testbed.cluster.nodes[0], "anna", "");
-    for (round, server) in [this_server(), released, this_server()].into_iter().enumerate() {
-        let node = &mut testbed.cluster.nodes[0];
-        stop(node);
-        node.set_executable(server);
-        node.start().unwrap();
-        await_healthy(&testbed).await;
-        run_as_root(&testbed.cluster.nodes[0], &format!("user grant anna --read {round}/"));
-    }
-    let (node, grant) = (&testbed.cluster.nodes[0], "user grant anna --etcd-read pay/");
-    assert_fails(&mut command(node, grant), "cluster finalize");
-    run_as_root(node, "cluster finalize");
-    poll_until(async || match run(&mut command(node, grant), "") {
-        (0, _) => Ok(()),
-        (_, text) => Err(text),
-    })
-    .await;
-    assert!(run_as_root(node, "user list").contains("read '0/', read '1/', read '2/', etcd-read 'pay/'"));
 }

@@ -1,7 +1,6 @@
 //! Tests the status and the findings of the etcd API.
 
 use super::*;
-use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, LEVEL};
 use mareedb_ipc::wire::view::GroupView;
 use mareedb_ipc::wire::{ETCD_GROUP, ReplicaId};
 
@@ -34,26 +33,11 @@ fn the_api_is_reported_only_if_it_is_enabled_or_has_keys() {
     assert_eq!(Fixture::healthy().diagnose().0.etcd, None);
     let mut fixture = serving();
     assert_eq!(state(&fixture), "serving");
+    let group = fixture.view.groups.pop();
+    assert_eq!(state(&fixture), "starting");
+    fixture.view.groups.extend(group);
     fixture.view.members[0].etcd_url.clear();
     assert_eq!(state(&fixture), "disabled");
-}
-
-#[test]
-fn a_pending_upgrade_is_explained_without_changing_the_verdict() {
-    let mut fixture = serving();
-    fixture.view.groups.pop();
-    (fixture.view.level, fixture.view.saved_level) = (ETCD_LEVEL - 1, ETCD_LEVEL - 1);
-    assert_eq!(state(&fixture), "starting");
-    fixture.view.members[2].known_level = Some(ETCD_LEVEL - 1);
-    let (diagnosis, headline) = fixture.diagnose();
-    assert_eq!(diagnosis.verdict, Verdict::Healthy);
-    assert_eq!(headline.title, "Available, but the etcd API is not served yet");
-    assert_eq!(diagnosis.problems()[0].steps[0].text, "Upgrade node3, and then run:");
-    // Release 0.3.0 has the etcd API, but it also prevents this release from finalizing.
-    fixture.view.members[2].known_level = Some(ETCD_LEVEL);
-    assert_eq!(fixture.diagnose().0.problems()[0].steps[0].text, "Upgrade node3, and then run:");
-    (fixture.view.members[2].known_level, fixture.view.can_finalize) = (Some(LEVEL), true);
-    assert_eq!(state(&fixture), "needs_upgrade");
 }
 
 #[test]

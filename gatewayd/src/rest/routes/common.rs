@@ -46,8 +46,7 @@ pub(in crate::rest) const OVERLOADED: Status =
     Status(429, "OVERLOADED: the node is overloaded. The request was not executed.");
 pub(in crate::rest) const UNSUPPORTED: Status = Status(
     501,
-    "UNSUPPORTED: the request requires a finalized upgrade (cluster finalize) or cannot be signed. It was not \
-     executed.",
+    "UNSUPPORTED: the cluster's mode does not support the request, or it cannot be signed. It was not executed.",
 );
 pub(in crate::rest) const UNAVAILABLE: Status = Status(
     503,

@@ -20,7 +20,6 @@ use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Op, OpResult, Outcome, Txn};
 use mareedb_ipc::wire::stable::local_query::{Filter, LocalQueryKind};
 use mareedb_ipc::wire::stable::shared_lease::{ClosedKeys, Ending, LeaseStep, REPLACES_TOO_MUCH, SharedLease};
-use mareedb_ipc::wire::stable::ticket::TICKET_LEVEL;
 use mareedb_planted::planted;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -108,8 +107,7 @@ impl Router {
     pub(crate) async fn await_end_of_lease(&self, id: u64, deadline: Instant) -> Result<(), ApiError> {
         planted!(ClosedLeaseReported => return Ok(()));
         // This node may not know of a split yet, so the number of partitions is no reason to skip the query.
-        let has_level = self.view().is_some_and(|view| view.may_have_level(TICKET_LEVEL));
-        if !has_level || self.is_bft() {
+        if self.is_bft() {
             return Ok(());
         }
         let query = LocalQueryKind::SharedLease { id };
@@ -162,7 +160,7 @@ impl Router {
         let lease = match self.shared_leases(query, ReadConsistency::Linearizable, deadline).await?.pop() {
             Some(lease) if lease.ending.is_some() => lease,
             // The lease has ended already, and the first partition knows when.
-            None if self.uses_tickets() => {
+            None if self.is_partitioned() => {
                 SharedLease { id, first_end: LOWEST_KEY.into(), adopters: Vec::new(), ending: None }
             }
             // A retry has found an outcome from before a restore.

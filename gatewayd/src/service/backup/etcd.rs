@@ -10,7 +10,7 @@ use mareedb_api::v1::etcd_update::Change;
 use mareedb_api::v1::restore_request::Target;
 use mareedb_api::values::Power;
 use mareedb_api::{ApiError, ErrorCode, RESTORE_CHECK, v1};
-use mareedb_ipc::wire::stable::command::{Op, OpResult, SCALE_LEVEL};
+use mareedb_ipc::wire::stable::command::{Op, OpResult};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, LOST_REVISIONS_MAX, PageQuery, Span};
 use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::stable::members::ETCD_RECORD_KEY;
@@ -54,19 +54,13 @@ impl BackupService {
     }
 
     /// Checks that a restore may create the etcd key space, which the cluster does not have.
-    async fn check_creatable(&self, deadline: Instant) -> Result<(), ApiError> {
-        let (reason, remedy) = if self.router.is_bft() {
-            ("runs in BFT mode", "Use a cluster in Raft mode that has the etcd API enabled.")
-        } else if self.router.config.etcd.enabled {
-            return Err(not_created());
-        } else if self.router.await_level(SCALE_LEVEL, deadline).await.is_ok() {
-            return Ok(());
-        } else {
-            let remedy = "Set enabled = true in the [etcd] section and restart the nodes, or finalize the upgrade.";
-            ("does not have the etcd API enabled", remedy)
-        };
-        let reason = format!("this cluster cannot store etcd data, because it {reason}; nothing was changed");
-        Err(ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(remedy))
+    fn check_creatable(&self) -> Result<(), ApiError> {
+        if self.router.is_bft() {
+            let reason = "this cluster cannot store etcd data, because it runs in BFT mode; nothing was changed";
+            return Err(ApiError::new(ErrorCode::PreconditionFailed, reason)
+                .with_remedy("Use a cluster in Raft mode that has the etcd API enabled."));
+        }
+        if self.router.config.etcd.enabled { Err(not_created()) } else { Ok(()) }
     }
 
     /// Creates the etcd key space while its API is disabled, so that no client can see it before it is restored.
@@ -89,7 +83,7 @@ impl BackupService {
         let backup = from_bytes(&moment.id, "the backup's id")?;
         let exists = self.has_etcd(deadline).await?;
         if !exists {
-            self.check_creatable(deadline).await?;
+            self.check_creatable()?;
         }
         let records = if is_dry_run {
             self.check_limits(request.records, source.data_bytes, target).map_err(etcd_step_error)?;
@@ -125,15 +119,14 @@ impl BackupService {
         if !exists {
             self.create_etcd(caller, deadline).await?;
         }
-        let has_level_5 = self.router.view().is_some_and(|view| view.level >= SCALE_LEVEL);
-        if is_start && !is_dry_run && (request.replace || (starts_import && has_level_5)) {
+        if is_start && !is_dry_run && (request.replace || starts_import) {
             let replacement = Replacement { backup, deletes_data: request.replace };
             let may_pause = request.replace || request.awaits_deletion;
             if !self.replace(caller, target, replacement, may_pause, deadline).await.map_err(etcd_step_error)? {
                 return Ok(v1::full::RestoreResponse { deleting: true, ..Default::default() });
             }
         }
-        let step = Op::Etcd(Box::new(if request.last && records.is_empty() && has_level_5 && !is_dry_run {
+        let step = Op::Etcd(Box::new(if request.last && records.is_empty() && !is_dry_run {
             let last_keys = if skipped > 0 { Some(Vec::new()) } else { request.last_keys.map(|last| last.keys) };
             EtcdRequest::FinishRestore { backup, records: request.first, revision, last_keys }
         } else {
@@ -143,10 +136,6 @@ impl BackupService {
         match self.write_restore_step(caller, &step, deadline).await {
             Err(error) if starts_import && is_dry_run && error == restoring() => {
                 Ok(v1::full::RestoreResponse::default())
-            }
-            Err(error) if starts_import && !has_level_5 && error == restoring() => {
-                self.discard_etcd(deadline).await?;
-                self.write_restore_step(caller, &step, deadline).await.map_err(etcd_step_error)
             }
             result => result.map_err(etcd_step_error),
         }
@@ -161,7 +150,6 @@ impl BackupService {
         revision: Revision,
         deadline: Instant,
     ) -> Result<v1::full::RestoreResponse, ApiError> {
-        self.router.await_level(SCALE_LEVEL, deadline).await?;
         let convert = |update: v1::EtcdUpdate| match update.change {
             Some(Change::Put(record)) => self.to_record(record, Target::EtcdImport).map(Update::Put),
             Some(Change::DeleteKey(key)) => Ok(Update::DeleteKey(key)),

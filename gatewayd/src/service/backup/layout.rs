@@ -13,7 +13,7 @@ use crate::service::kv::remaining_ms;
 use crate::service::partitions::{change, list};
 use mareedb_api::v1::{BackupPartition, PartitionStatus};
 use mareedb_api::{ApiError, ErrorCode, v1};
-use mareedb_ipc::wire::stable::command::{Op, OpResult, SCALE_LEVEL, WATCH_LEVEL};
+use mareedb_ipc::wire::stable::command::{Op, OpResult};
 use mareedb_ipc::wire::stable::partition::PartitionAction;
 use mareedb_ipc::wire::stable::restore::RestoreStep;
 use tokio::time::Instant;
@@ -40,7 +40,8 @@ struct Changes<'a> {
 }
 
 impl Changes<'_> {
-    fn new(service: &BackupService, deadline: Instant) -> Result<Changes<'_>, ApiError> {
+    async fn new(service: &BackupService, deadline: Instant) -> Result<Changes<'_>, ApiError> {
+        service.router.await_metadata(deadline).await?;
         let start_before = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 4;
         Ok(Changes { service, list: list(&service.router)?, start_before, deadline, pending: 0 })
     }
@@ -104,18 +105,17 @@ impl Changes<'_> {
 
 impl BackupService {
     /// Whether this cluster can be split during a restore. If not, all keys go into one partition.
-    pub(super) async fn supports_layout(&self, deadline: Instant) -> Result<bool, ApiError> {
-        let view = self.router.view_at_level(WATCH_LEVEL, deadline).await?;
-        Ok(view.bft.is_none() && view.level >= SCALE_LEVEL)
+    pub(super) fn supports_layout(&self) -> bool {
+        !self.router.is_bft()
     }
 
     /// Splits and places the partitions of a restore that has no records yet. Returns the number of pending changes.
     pub(super) async fn create_layout(&self, layout: &[BackupPartition], deadline: Instant) -> Result<u32, ApiError> {
         let [first, later @ ..] = layout else { return Ok(0) };
-        if !self.supports_layout(deadline).await? {
+        if !self.supports_layout() {
             return Ok(0);
         }
-        let mut changes = Changes::new(self, deadline)?;
+        let mut changes = Changes::new(self, deadline).await?;
         let [second, rest @ ..] = later else {
             changes.place(first, false).await?;
             return Ok(changes.pending);
@@ -143,12 +143,12 @@ impl BackupService {
                 .with_remedy("Run the restore again, with the maree-db-cli of the release that the cluster runs."));
         }
         if layout.is_empty()
-            || !self.supports_layout(deadline).await?
+            || !self.supports_layout()
             || !self.router.replica_status(ReadConsistency::Linearizable, deadline).await?.is_restoring
         {
             return Ok(0);
         }
-        let mut changes = Changes::new(self, deadline)?;
+        let mut changes = Changes::new(self, deadline).await?;
         for wanted in layout {
             let PartitionRef { group, range } = self.router.partition_of(&wanted.start);
             if range.start != wanted.start {

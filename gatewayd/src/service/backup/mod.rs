@@ -311,7 +311,7 @@ impl BackupService {
         }
         if request.first == 0 {
             // Wait for the format level, because a session opened before that is logged counts as a write.
-            self.router.status_at_watch_level(ReadConsistency::Linearizable, deadline).await?;
+            self.router.replica_status(ReadConsistency::Linearizable, deadline).await?;
         }
         let policy = self.auth.policy_to_restore(caller, moment.policy.clone(), deadline).await?;
         let since_ms = wall_ms().saturating_sub(moment.taken_unix_ms);
@@ -380,7 +380,7 @@ impl BackupService {
         if status.is_ok_and(|it| it.leases > 0 && it.due_ms.is_some_and(|due_ms| due_ms <= it.clock_ms)) {
             expire_due(&self.router, &first, drop).await;
         }
-        if self.router.uses_tickets() {
+        if self.router.is_partitioned() {
             self.router.await_closed_leases(0, until).await;
         }
     }
@@ -436,7 +436,7 @@ impl BackupService {
         deadline: Instant,
     ) -> Result<v1::full::RestoreResponse, ApiError> {
         let data_bytes = match moment.partitions.iter().map(|it| it.data_bytes).max() {
-            Some(largest) if self.supports_layout(deadline).await? => largest,
+            Some(largest) if self.supports_layout() => largest,
             _ => moment.data_bytes,
         };
         self.check_limits(largest, data_bytes, Target::Native).map_err(step_error)?;

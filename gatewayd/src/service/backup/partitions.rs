@@ -125,7 +125,7 @@ impl BackupService {
         let pin = |part: PartitionRef, min_index| async move {
             // The revision is closed. If the partition's clock is lower, it has no write between the two (PART-10).
             let latest = self.router.status_of(&part, ReadConsistency::Linearizable, deadline).await?.revision;
-            let revision = if self.router.uses_tickets() { revision.min(latest) } else { revision };
+            let revision = if self.router.is_partitioned() { revision.min(latest) } else { revision };
             let (group, epoch) = (part.group, part.range.epoch);
             let node = match self.router.leader_of(group) {
                 Ok(Leader::Remote(leader, _)) if self.router.lacks_data_of(group) => leader,

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use mareedb_api::v1::restore_request::Target;
 use mareedb_api::values::Power;
 use mareedb_api::{ApiError, ErrorCode, v1};
-use mareedb_ipc::wire::stable::command::{Op, OpResult, SCALE_LEVEL};
+use mareedb_ipc::wire::stable::command::{Op, OpResult};
 use mareedb_ipc::wire::stable::etcd::{PageQuery, Span};
 use mareedb_ipc::wire::stable::restore::Replacement;
 use mareedb_planted::planted;
@@ -33,7 +33,7 @@ impl BackupService {
         if self.router.is_bft() {
             return Err(unsupported("the data of a cluster in BFT mode cannot be replaced", "Use a new cluster."));
         }
-        self.router.await_level(SCALE_LEVEL, deadline).await?;
+        self.router.await_metadata(deadline).await?;
         Ok(if target == Target::Native { self.router.partition_of(b"") } else { PartitionRef::etcd() })
     }
 

@@ -11,7 +11,7 @@ use http::uri::Authority;
 use mareedb_api::values::{AuthMode, JobKind, Power};
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::gateway::AdminRequest;
-use mareedb_ipc::wire::stable::command::{LEVEL, SCALE_LEVEL};
+use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::members;
 use mareedb_ipc::wire::stable::members::{
     Job, MembersAction, MembersError, MembersErrorKind, MembersReply, MembersRequest,
@@ -239,9 +239,6 @@ impl ClusterAdmin {
     pub async fn drain(&self, request: &v1::DrainNodeRequest, deadline: Instant) -> Result<(), ApiError> {
         let (name, drains, dry_run) = (request.name.as_str(), !request.undrain, request.dry_run);
         let evacuates = drains && request.move_replicas;
-        if evacuates {
-            self.router.await_level(SCALE_LEVEL, deadline).await?;
-        }
         let view = match self.router.view() {
             // An undrain needs only its member, so it also works if the metadata is damaged.
             Some(view) if !drains && view.member_named(name).is_some_and(|member| member.online) => view,

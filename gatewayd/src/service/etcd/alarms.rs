@@ -10,7 +10,6 @@ use futures::future::join_all;
 use mareedb_api::etcd as pb;
 use mareedb_api::values::Power;
 use mareedb_ipc::EtcdUsage;
-use mareedb_ipc::wire::stable::command::SCALE_LEVEL;
 use mareedb_ipc::wire::view::GroupView;
 use mareedb_ipc::wire::{ETCD_GROUP, NodeId, Revision};
 use pb::alarm_request::AlarmAction;
@@ -65,7 +64,7 @@ impl EtcdService {
 
     /// Sends the last rejected put to the other members. One that misses it learns of the next.
     async fn share_alarm(&self, rejected: Option<RejectedPut>) {
-        let Some(view) = self.router.view().filter(|view| view.level >= SCALE_LEVEL) else { return };
+        let Some(view) = self.router.view().filter(|view| view.has_metadata) else { return };
         let (mut calls, deadline) = (Vec::new(), Instant::now() + SHARE_TIMEOUT);
         for member in &view.members {
             if member.online && Some(member.id) != view.me.id {

@@ -45,16 +45,14 @@ fn replaced_keys(steps: &[Step]) -> impl Iterator<Item = &Bytes> {
 }
 
 impl EtcdService {
-    /// Sums `size` over the keys that exist, given each key and the length of its value. Only format level 5 can read
-    /// more than one key per page.
+    /// Sums `size` over the keys that exist, given each key and the length of its value.
     async fn measure_keys(
         &self,
         keys: Vec<Bytes>,
-        page_keys: usize,
         size: fn(&[u8], u64) -> u64,
         deadline: Instant,
     ) -> Result<u64, EtcdError> {
-        let (mut pages, mut bytes) = (Vec::from_iter(keys.chunks(page_keys)), 0);
+        let (mut pages, mut bytes) = (Vec::from_iter(keys.chunks(PAGE_KEYS)), 0);
         while let Some(keys) = pages.pop() {
             let (span, named) = match keys {
                 [key] => (Span::new(key.clone(), Bytes::new()), Vec::new()),
@@ -96,12 +94,11 @@ impl EtcdService {
     ) -> Result<(), EtcdError> {
         let Some(available) = self.router.disk_space.copied_bytes_max() else { return Ok(()) };
         let _slot = self.admit_measurement(caller, operation, steps, deadline).await?;
-        let is_wide = self.router.packs(steps);
-        let (copied, page_keys) = (Vec::from_iter(copied_keys(steps).cloned()), if is_wide { PAGE_KEYS } else { 1 });
-        let mut bytes = self.measure_keys(copied, page_keys, |_, value_bytes| value_bytes, deadline).await?;
-        if is_wide {
+        let copied = Vec::from_iter(copied_keys(steps).cloned());
+        let mut bytes = self.measure_keys(copied, |_, value_bytes| value_bytes, deadline).await?;
+        if self.router.packs(steps) {
             let replaced = Vec::from_iter(replaced_keys(steps).cloned());
-            bytes += self.measure_keys(replaced, page_keys, history_bytes, deadline).await?;
+            bytes += self.measure_keys(replaced, history_bytes, deadline).await?;
         }
         if bytes > available {
             let message = "nothing was written: a member has too little disk space to copy the values that this \

@@ -181,8 +181,8 @@ impl From<Rejection> for EtcdError {
             Rejection::FutureRevision => EtcdError::FutureRevision,
             Rejection::LeaseForbidden => EtcdError::PermissionDenied,
             Rejection::TooLarge => {
-                let message = "nothing was written: the response would exceed 2 GiB, or the request exceeds a lower \
-                               limit of a cluster whose upgrade is not finalized; use smaller ranges, or omit prev_kv \
+                let message = "nothing was written: the response would exceed 2 GiB, or the values that the request \
+                               both puts and deletes exceed 16 MiB; use smaller ranges, or omit prev_kv \
                                (docs/etcd.md#limits)";
                 EtcdError::Other(Code::InvalidArgument, message.into())
             }
@@ -200,8 +200,7 @@ impl From<ApiError> for EtcdError {
             ErrorCode::NotReady if [restoring().message, awaiting_data().message].contains(&error.message) => {
                 EtcdError::Other(Code::Unavailable, error.message)
             }
-            // A command is unsupported only until the cluster's upgrade is finalized.
-            ErrorCode::NoQuorum | ErrorCode::NotReady | ErrorCode::Unsupported => EtcdError::NoLeader,
+            ErrorCode::NoQuorum | ErrorCode::NotReady => EtcdError::NoLeader,
             ErrorCode::OutcomeUnknown => EtcdError::TimedOut,
             ErrorCode::Unauthenticated => EtcdError::InvalidToken,
             ErrorCode::PermissionDenied => EtcdError::PermissionDenied,

@@ -177,9 +177,9 @@ mod tests {
     use mareedb_config::Config;
     use mareedb_ipc::wire::ETCD_GROUP;
     use mareedb_ipc::wire::gateway::FromConsensus;
-    use mareedb_ipc::wire::stable::etcd::Page;
+    use mareedb_ipc::wire::stable::etcd::{Page, ScanPage};
     use mareedb_ipc::wire::stable::forwarded::ReadError;
-    use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryResponse};
+    use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse};
     use mareedb_ipc::wire::view::GroupView;
     use mareedb_planted::{Fault, plant};
     use std::pin::pin;
@@ -195,7 +195,11 @@ mod tests {
     /// Responds with revision 5 at index 0, and with revision 9 at index 1, which is the leader's read index.
     fn page(query: &LocalQuery) -> LocalQueryResponse {
         let (newest, applied_index) = (Revision(5 + 4 * query.min_index), query.min_index);
-        LocalQueryResponse::EtcdPage(Page { items: Vec::new(), count: 0, next: None, newest, applied_index })
+        let page = Page { items: Vec::new(), count: 0, next: None, newest, applied_index };
+        match query.kind {
+            LocalQueryKind::EtcdPage(_) => LocalQueryResponse::EtcdPage(page),
+            _ => LocalQueryResponse::EtcdScan(ScanPage { page, value_bytes: Vec::new() }),
+        }
     }
 
     /// Returns the index for a read after `prepare`.

@@ -9,12 +9,11 @@ use crate::service::lease::{Renewal, expire_due};
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use mareedb_api::{ApiError, etcd as pb};
-use mareedb_config::bounds::{ETCD_TTL_MS_MAX, TTL_MS_MAX};
+use mareedb_config::bounds::ETCD_TTL_MS_MAX;
 use mareedb_ipc::wire::RandomId;
-use mareedb_ipc::wire::stable::command::{Op, OpResult, SCALE_LEVEL};
+use mareedb_ipc::wire::stable::command::{Op, OpResult};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, Rejection, Restriction};
 use mareedb_ipc::wire::stable::local_query::{LeaseStatus, LocalQueryKind, LocalQueryResponse};
-use mareedb_ipc::world::wall_ms;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -81,8 +80,7 @@ impl EtcdService {
         if request.ttl > seconds(ETCD_TTL_MS_MAX) {
             return Err(EtcdError::TtlTooLarge);
         }
-        let is_upgrading = self.router.view().is_some_and(|view| view.level < SCALE_LEVEL);
-        let ttl = request.ttl.clamp(TTL_S_MIN, seconds(if is_upgrading { TTL_MS_MAX } else { ETCD_TTL_MS_MAX }));
+        let ttl = request.ttl.max(TTL_S_MIN);
         loop {
             let id = if request.id == 0 { new_id() } else { request.id };
             let grant = EtcdRequest::Grant { lease: id.cast_unsigned(), ttl_ms: ttl.cast_unsigned() * 1_000 };
@@ -108,7 +106,7 @@ impl EtcdService {
     ) -> Result<pb::LeaseRevokeResponse, EtcdError> {
         let grant = self.allow_leases(caller, "etcd_revoke", Requirement::EtcdAnyWrite, deadline).await?;
         let (lease, restriction) = (request.id.cast_unsigned(), grant.etcd_restriction());
-        let revoke = match self.router.lease_history_bytes_max() {
+        let revoke = match self.router.disk_space.history_bytes_max() {
             Some(history_bytes_max) => EtcdRequest::RevokeWithin { lease, restriction, history_bytes_max },
             None => EtcdRequest::Revoke { lease, restriction },
         };
@@ -221,12 +219,6 @@ impl EtcdService {
 
     /// Returns a live lease and the milliseconds until it ends.
     async fn find_lease(&self, id: u64, deadline: Instant) -> Result<Option<(LeaseStatus, u64)>, ApiError> {
-        if self.router.view().is_none_or(|view| view.level < SCALE_LEVEL) {
-            // MEM-6: the query may be forwarded to a node of release 0.3, which reports only a wall-clock time.
-            let lease = self.leases_from(id, 1, deadline).await?.pop().filter(|first| first.id == id);
-            let remaining_ms = lease.as_ref().map(|it| it.unix_ms.saturating_sub(wall_ms()).min(it.ttl_ms));
-            return Ok(lease.zip(remaining_ms));
-        }
         match self.query_leases(LocalQueryKind::Lease { id }, deadline).await? {
             LocalQueryResponse::Lease(lease) => Ok(lease),
             _ => Err(unexpected_response()),

@@ -9,7 +9,6 @@ use crate::service::cluster::shares_leader;
 use crate::service::kv::remaining_ms;
 use crate::service::partitions::move_partition;
 use mareedb_api::{ApiError, ErrorCode, etcd as pb, v1};
-use mareedb_ipc::wire::stable::command::SCALE_LEVEL;
 use mareedb_ipc::wire::stable::members::{Announcement, MembersAction};
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
 use mareedb_ipc::wire::{ETCD_GROUP, NodeId, Revision};
@@ -97,7 +96,6 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<pb::MemberAddResponse, EtcdError> {
         let addr = peer_address(&request.peer_ur_ls)?;
-        self.router.await_level(SCALE_LEVEL, deadline).await.map_err(explain)?;
         let before = self.recent_view(deadline).await?;
         if node_at(&before, addr).is_some() {
             return Err(EtcdError::PeerUrlExists);
@@ -162,7 +160,6 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<pb::MemberUpdateResponse, EtcdError> {
         let addr = peer_address(&request.peer_ur_ls)?;
-        self.router.await_level(SCALE_LEVEL, deadline).await.map_err(explain)?;
         let view = self.recent_view(deadline).await?;
         let node = self.member_with_id(&view, request.id).map(|member| member.id);
         let node = node.or_else(|| self.unstarted_with_id(&view, request.id).map(|(id, _)| *id));

@@ -4,10 +4,10 @@ use super::KvService;
 use super::convert::to_change;
 use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::limits::admission::Kind;
-use crate::router::{Authorized, Freshness, PartitionRef, ReadKey, unexpected_response};
+use crate::router::{Authorized, Freshness, ReadKey, unexpected_response};
 use mareedb_api::{ApiError, time, v1};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Txn};
+use mareedb_ipc::wire::stable::command::Txn;
 use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::world::wall_ms;
@@ -49,7 +49,7 @@ impl KvService {
             return Err(future());
         }
         let target = Revision(Revision::from_unix_ms(unix_ms + 1).0 - 1);
-        // PART-9: any partition can issue the revision, and a read advances the others to it.
+        // PART-9: any partition can show that the revision has been issued, and a read closes it in the others.
         let mut partitions = self.router.partitions(b"", b"");
         let led = partitions.iter().position(|it| self.router.leader_of(it.group).is_ok());
         let partition = partitions.swap_remove(led.unwrap_or(0));
@@ -61,7 +61,7 @@ impl KvService {
             return Ok(target);
         }
         loop {
-            let reached = self.tick(caller, &partition, deadline).await.map_err(crate::router::as_read_error)?;
+            let reached = self.tick(caller, deadline).await.map_err(crate::router::as_read_error)?;
             if reached >= target {
                 return Ok(target);
             }
@@ -74,20 +74,12 @@ impl KvService {
     }
 
     /// Issues a revision at the current time, with a ticket or else with a transaction that writes nothing.
-    async fn tick(&self, caller: &Caller, partition: &PartitionRef, deadline: Instant) -> Result<Revision, ApiError> {
-        if self.router.uses_tickets() {
+    async fn tick(&self, caller: &Caller, deadline: Instant) -> Result<Revision, ApiError> {
+        if self.router.is_partitioned() {
             self.router.allow_keys(caller, "txn", Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
             return self.router.take_ticket(crate::router::TicketTime::Now, deadline).await;
         }
-        let (mut txn, mut caller) = (Txn::default(), caller);
-        if !partition.is_first() {
-            // The comparison only selects the partition, so the caller needs no permission for its key.
-            self.router.allow_keys(caller, "txn", Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
-            let key = partition.range.start.clone();
-            txn.compare.push(Compare { key, target: CompareTarget::Version(0), op: CompareOp::Equal });
-            caller = Caller::internal();
-        }
-        Ok(self.execute(caller, "txn", txn, None, None, deadline).await?.revision)
+        Ok(self.execute(caller, "txn", Txn::default(), None, None, deadline).await?.revision)
     }
 
     /// Reads the retained changes of one key.
@@ -107,7 +99,7 @@ impl KvService {
             .await?;
         let ReadKey(key) = &*read;
         let range = [(key.clone(), mareedb_api::keys::next_key(key))];
-        if self.router.uses_tickets() {
+        if self.router.is_partitioned() {
             // TXN-6: unlike the query, a read first completes an acknowledged transaction that still holds the key.
             let (start, end) = range[0].clone();
             let list = Query::Range { start, end, limit: 1, max_bytes: 1, revision: None, keys_only: true };

@@ -149,8 +149,6 @@ impl KvService {
         let query = if order == Order::Key {
             Query::Range { start: start.clone(), end, limit, max_bytes, revision, keys_only }
         } else {
-            // The query may be forwarded to the leader, which must support it.
-            self.router.await_watch_level(deadline).await?;
             let sorted_by = |item: &v1::Item| {
                 Revision(if order == Order::Oldest { item.create_revision } else { item.mod_revision })
             };

@@ -43,9 +43,7 @@ impl KvService {
             Some(v1::RetainedPrefix { prefix, history_ms, .. }) => {
                 self.write_one(caller, "retention", Op::Retain { prefix: prefix.clone(), history_ms }, "", deadline)
                     .await?;
-                Box::pin(propagate(router, prefix, history_ms, deadline))
-                    .await
-                    .map_err(|it| unconfirmed(router, it))?;
+                Box::pin(propagate(router, prefix, deadline)).await.map_err(|it| unconfirmed(router, it))?;
                 common_status(router, deadline).await.map_err(|it| unconfirmed(router, it))?
             }
         };
@@ -67,7 +65,7 @@ impl KvService {
         let router = &*self.router;
         loop {
             sleep(PASS_PAUSE).await;
-            if !router.uses_tickets() || !router.leads(FIRST_DATA_GROUP) {
+            if !router.is_partitioned() || !router.leads(FIRST_DATA_GROUP) {
                 continue;
             }
             for part in router.partitions(b"", b"").into_iter().filter(|part| !part.is_first()) {
@@ -85,7 +83,7 @@ impl KvService {
 /// Returns the error for a change that the first partition has applied.
 fn unconfirmed(router: &Router, error: ApiError) -> ApiError {
     let reason = format!("the retention was changed, but not all partitions have confirmed it: {}", error.message);
-    ApiError::new(ErrorCode::OutcomeUnknown, reason).with_remedy(match router.uses_tickets() {
+    ApiError::new(ErrorCode::OutcomeUnknown, reason).with_remedy(match router.is_partitioned() {
         true => "Each partition applies the change once it is available. Run maree-db-cli retention to check.",
         false => "Retry the request.",
     })
@@ -121,19 +119,15 @@ async fn copy(router: &Router, first: &ReplicaStatus, part: &PartitionRef, deadl
 }
 
 /// Brings a change that the first partition has applied to the other partitions of its prefix.
-async fn propagate(router: &Router, prefix: Bytes, history_ms: u64, deadline: Instant) -> Result<(), ApiError> {
-    let (first, can_copy) = (&router.replica_status(Linearizable, deadline).await?, router.uses_tickets());
-    // A child inherits its parent's prefixes, even those outside its range. Only a copy replaces all of them.
-    let keys = if history_ms == 0 && !can_copy { Default::default() } else { (prefix.clone(), after_prefix(&prefix)) };
-    let retain = &Op::Retain { prefix, history_ms };
+async fn propagate(router: &Router, prefix: Bytes, deadline: Instant) -> Result<(), ApiError> {
+    let first = &router.replica_status(Linearizable, deadline).await?;
+    let keys = (prefix.clone(), after_prefix(&prefix));
     let update = |part: PartitionRef| async move {
         if part.is_first() {
             // Detect an earlier split, whose child does not have the change.
             router.status_of(&part, Linearizable, deadline).await.map(drop)
-        } else if can_copy {
-            copy(router, first, &part, deadline).await
         } else {
-            router.write_in(&part, "retention", retain.clone(), deadline).await.map(drop)
+            copy(router, first, &part, deadline).await
         }
     };
     router.for_each_partition(&[keys], deadline, update).await.map(drop)

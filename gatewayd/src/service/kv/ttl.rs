@@ -37,7 +37,7 @@ impl KvService {
                     // With tickets, the revision can be much older than the last entry, because some create none.
                     let now_ms = wall_ms();
                     let earliest_ms =
-                        if self.router.uses_tickets() { now_ms.saturating_sub(ENTRY_AGE_MS_MAX) } else { 0 };
+                        if self.router.is_partitioned() { now_ms.saturating_sub(ENTRY_AGE_MS_MAX) } else { 0 };
                     *unknown.insert((status.revision.unix_ms().clamp(earliest_ms, now_ms), status.clock_ms))
                 }
             };

@@ -1,9 +1,9 @@
 //! Leases across partitions. The first partition stores all leases. Another partition *adopts* a lease when one of its
 //! keys is attached to it, and deletes those keys once the lease has expired or been revoked (LEASE-6).
 //!
-//! From format level 5, the transaction that ends a lease deletes those keys ([`super::endings`]). The periodic check
-//! in this module then removes only the adopter's record. It deletes keys below that level, and after a recovery. It
-//! also makes a recovered partition adopt its leases again.
+//! The transaction that ends a lease deletes those keys ([`super::endings`]). The periodic check in this module then
+//! removes only the adopter's record. It deletes keys after a recovery, and those of leases that ended before the
+//! migration to format level 5. It also makes a recovered partition adopt its leases again.
 
 use super::expiry::{expire_due, expiring};
 use super::first_keys::FirstKeys;
@@ -13,7 +13,7 @@ use crate::router::{PartitionRef, unexpected_response};
 use bytes::Bytes;
 use futures::future::join_all;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::stable::command::{Op, OpResult};
+use mareedb_ipc::wire::stable::command::Op;
 use mareedb_ipc::wire::stable::local_query::{LeaseStatus, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::stable::shared_lease::RECOVERED_TTL_MS;
 use parking_lot::Mutex;
@@ -52,29 +52,6 @@ impl LeaseService {
         }
     }
 
-    /// Below format level 5, deletes the keys of a revoked lease in the partitions that have adopted it. Keys that this
-    /// misses, for example in a partition without a majority, are expired by their partition's leader.
-    pub(super) async fn revoke_adopted(&self, lease: u64, by: &str, deadline: Instant) -> Result<(), ApiError> {
-        let revoke = |part: PartitionRef| async move {
-            let found = self.leases_in(&part, (lease, 1), ReadConsistency::Linearizable, deadline).await?;
-            if found.iter().any(|it| it.id == lease) {
-                let revoked = self.router.write_in_for(by, &part, "revoke", Op::Revoke { lease }, deadline).await;
-                match revoked.map(|mut result| result.results.pop()) {
-                    Ok(Some(OpResult::Expire { more: true })) => expire_due(&self.router, &part, drop).await,
-                    // NOT_FOUND means that the partition's leader has already expired the lease.
-                    Err(error) if error.code != ErrorCode::NotFound => return Err(error),
-                    _ => {}
-                }
-            }
-            Ok(())
-        };
-        let if_available = |part: PartitionRef| async move {
-            let range = part.range.clone();
-            self.router.unless_outage(&range.start, &range.end, revoke(part)).await.unwrap_or(Ok(()))
-        };
-        self.router.for_each_partition(&[Default::default()], deadline, if_available).await.map(drop)
-    }
-
     /// Returns the first page of a lease's keys across all partitions, and whether there are more.
     pub(super) async fn keys_of_lease(
         &self,
@@ -92,7 +69,7 @@ impl LeaseService {
             Ok::<_, ApiError>(())
         };
         let ranges = self.router.ranges_of_lease(lease, consistency, deadline).await?;
-        if consistency == ReadConsistency::Linearizable && self.router.uses_tickets() {
+        if consistency == ReadConsistency::Linearizable && self.router.is_partitioned() {
             self.router.finish_transactions(&ranges, deadline).await?;
         }
         self.router.for_each_partition(&ranges, deadline, query).await?;
@@ -172,6 +149,7 @@ mod tests {
     use crate::router::tests::{TestNode, split_view, status_at};
     use mareedb_config::Config;
     use mareedb_ipc::wire::gateway::FromConsensus;
+    use mareedb_ipc::wire::stable::command::OpResult;
     use mareedb_ipc::wire::stable::local_query::Expiries;
     use mareedb_ipc::wire::stable::shared_lease::LeaseStep;
     use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId, Revision};

@@ -25,7 +25,7 @@ pub(super) async fn run_endings(router: &Router, expired: &Notify, interval: Dur
     loop {
         let _ = timeout_at(next_pass, expired.notified()).await;
         next_pass = Instant::now() + interval;
-        if router.uses_tickets()
+        if router.is_partitioned()
             && router.leads(FIRST_DATA_GROUP)
             && let Err(error) = end_all(router, &mut first_seen).await
         {

@@ -6,7 +6,7 @@ use crate::router::{PartitionRef, Router};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use mareedb_ipc::wire::stable::command::{Item, Op, OpResult, WATCH_LEVEL};
+use mareedb_ipc::wire::stable::command::{Item, Op, OpResult};
 use mareedb_ipc::wire::stable::etcd::EtcdRequest;
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse, ReplicaStatus};
 use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId};
@@ -49,7 +49,7 @@ pub(super) async fn expiring(router: &Router) -> Expiring {
     let leads_some = |view: &Arc<mareedb_ipc::wire::view::ClusterView>| {
         view.bft.is_some() || view.groups.iter().any(|group| !group.id.is_meta() && group.leader == view.me.id)
     };
-    let Some(view) = router.view().filter(|view| view.level >= WATCH_LEVEL && leads_some(view)) else {
+    let Some(view) = router.view().filter(|view| view.has_metadata && leads_some(view)) else {
         return Expiring::default();
     };
     let (local_query, until) = (

@@ -107,10 +107,6 @@ impl LeaseService {
             let outcome = self.kv.write_one(Caller::internal(), "revoke", Op::ExpireDue, "", deadline).await;
             result = outcome.ok().and_then(|(_, result)| result);
         }
-        if self.router.is_partitioned() && !self.router.uses_tickets() {
-            // If this fails, the leaders of the partitions delete the keys.
-            let _ = self.revoke_adopted(request.lease, &grant.user, deadline).await;
-        }
         Ok(v1::RevokeResponse { revision })
     }
 
@@ -127,7 +123,7 @@ impl LeaseService {
         let _slot = self.router.admit(Kind::Other)?;
         let (mut keys, more) = self.keys_of_lease(lease, ReadConsistency::Linearizable, deadline).await?;
         // LEASE-11: if its end has deleted keys before they were read, the first partition has closed it by now.
-        if self.router.uses_tickets() {
+        if self.router.is_partitioned() {
             self.router.await_end_of_lease(lease, deadline).await?;
         }
         let status = self.live_lease(lease, deadline).await?;
@@ -147,7 +143,7 @@ impl LeaseService {
         let deadline = self.router.deadline(request.timeout_ms)?;
         self.router.allow_keys(caller, "leases", Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
         let _slot = self.router.admit(Kind::Other)?;
-        if self.router.uses_tickets() {
+        if self.router.is_partitioned() {
             // LEASE-8: a closed lease can be left out only once it has ended. Some time must remain for the list.
             let until = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
             self.router.await_closed_leases(request.after.saturating_add(1), until).await;

@@ -28,7 +28,7 @@ fn deadline() -> Instant {
 pub(super) async fn run_narrowing(router: &Router) {
     loop {
         let started = Instant::now();
-        if router.uses_tickets()
+        if router.is_partitioned()
             && router.leads(FIRST_DATA_GROUP)
             && let Err(error) = narrow_all(router).await
         {

@@ -5,7 +5,6 @@
 
 use super::LeaseService;
 use crate::auth::{Caller, Grant, ReadConsistency};
-use crate::router::PartitionRef;
 use crate::router::leases::{LeaseUse, is_forbidden, writes_all};
 use mareedb_api::ApiError;
 use mareedb_planted::planted;
@@ -55,9 +54,8 @@ impl LeaseService {
         let is_denied = self.router.checked_leases.is_denied(lease);
         planted!(DenialLiftedLocally => let is_denied = false);
         let fresh = if is_denied { ReadConsistency::Linearizable } else { ReadConsistency::Local };
-        let matters = |partition: &PartitionRef| !grant.can_write(self.router.reach_of_expiry(partition));
         let forbidden =
-            self.router.lease_items(lease, matters, is_forbidden, 1, fresh, || Instant::now() + PAGE_TIMEOUT).await;
+            self.router.lease_items(lease, |_| true, is_forbidden, 1, fresh, || Instant::now() + PAGE_TIMEOUT).await;
         self.router.checked_leases.finish(
             policy_version,
             lease,

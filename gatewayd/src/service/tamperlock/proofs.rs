@@ -7,7 +7,6 @@ use bytes::{BufMut, Bytes};
 use mareedb_api::keys::next_key;
 use mareedb_api::values::Power;
 use mareedb_api::{ApiError, ErrorCode, v1};
-use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::stable::tamperlock::Hash;
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainQuery, ChainQueryResponse, ChainReply};
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
@@ -26,7 +25,7 @@ pub(crate) async fn checkpoint(
     let view = formed_view(router)?;
     let group = group_of(&view, request.group)?;
     router.allow_chain(caller, group, deadline).await?;
-    if router.uses_tickets() {
+    if router.is_partitioned() {
         let ranges = ranges_of(&view, |partition| partition.id == group);
         router.finish_transactions(&ranges, deadline).await?;
     }
@@ -59,7 +58,7 @@ pub(crate) async fn receipt(
     let deadline = router.deadline(request.timeout_ms)?;
     match find_receipt(router, caller, &request, deadline).await {
         // The write may be part of a transaction that its partition has yet to apply.
-        Err(error) if error.code == ErrorCode::NotFound && router.uses_tickets() => {
+        Err(error) if error.code == ErrorCode::NotFound && router.is_partitioned() => {
             let may_have_write = |partition: &GroupView| match request.group {
                 Some(group) => group == u64::from(partition.id.0),
                 None => request.key.is_empty() || partition.range.contains(&request.key),
@@ -86,7 +85,7 @@ async fn find_receipt(
 ) -> Result<v1::Receipt, ApiError> {
     let view = formed_view(router)?;
     let revision = Revision(request.revision);
-    let group = if request.group.is_none() && view.may_have_level(PARTITION_LEVEL) && !router.is_bft() {
+    let group = if request.group.is_none() && !router.is_bft() {
         partition_of_write(router, &request.key, revision, deadline).await?
     } else {
         group_of(&view, request.group)?

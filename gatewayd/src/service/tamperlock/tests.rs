@@ -77,12 +77,6 @@ fn healthy_node() -> (TestNode, Arc<Router>) {
     node_with(vec![healthy_chain(META_GROUP), healthy_chain(FIRST_DATA_GROUP)])
 }
 
-fn set_level(node: &mut TestNode, level: u32) {
-    let mut view = (*node.router.view().unwrap()).clone();
-    (view.level, view.saved_level) = (level, level);
-    node.consensus_sends(&FromConsensus::View(Box::new(view)));
-}
-
 /// Responds to the next call, which must be a chain request, and returns that request.
 async fn respond<T: Debug>(
     node: &mut TestNode,
@@ -166,10 +160,8 @@ async fn a_proof_is_retried_if_storaged_restarts_after_it_has_caught_up() {
 #[tokio::test]
 async fn final_errors_have_a_code_and_a_remedy() {
     let (mut node, router) = healthy_node();
-    set_level(&mut node, CHAIN_LEVEL - 1);
     let since = Revision(5);
     for (error, code, remedy) in [
-        (ChainError::Off, ErrorCode::PreconditionFailed, "cluster finalize"),
         (ChainError::Quarantined("rot".into()), ErrorCode::NotReady, "another node"),
         (ChainError::Pruned { oldest: 256 }, ErrorCode::RevisionCompacted, "proofs_bytes"),
         (ChainError::BeforeChain { since }, ErrorCode::RevisionCompacted, "again"),
@@ -239,12 +231,8 @@ async fn requests_are_bounded_in_number_and_in_time() {
 #[tokio::test]
 async fn a_seal_is_proposed_only_where_there_is_a_chain() {
     let (mut node, router) = node_with(Vec::new());
-    // MEM-11: only a cluster below the level needs to be finalized.
-    for (level, code) in [(CHAIN_LEVEL - 1, ErrorCode::PreconditionFailed), (CHAIN_LEVEL, ErrorCode::NotReady)] {
-        set_level(&mut node, level);
-        assert_eq!(seal(&router, v1::SealRequest::default()).await.unwrap_err().code, code);
-        assert!(node.has_no_call());
-    }
+    assert_eq!(seal(&router, v1::SealRequest::default()).await.unwrap_err().code, ErrorCode::NotReady);
+    assert!(node.has_no_call());
 
     node.consensus_sends(&FromConsensus::Chains(vec![healthy_chain(META_GROUP)]));
     let mut pending = pin!(seal(&router, v1::SealRequest { timeout_ms: 60_000 }));

@@ -18,7 +18,7 @@ pub(super) struct IdlePartitions(Mutex<BTreeSet<GroupId>>);
 
 impl IdlePartitions {
     pub(super) fn add(&self, router: &Router, parts: &[PartitionRef]) {
-        if router.uses_tickets() {
+        if router.is_partitioned() {
             self.0.lock().extend(parts.iter().map(|part| part.group).filter(|group| !group.is_etcd()));
         }
     }

@@ -190,15 +190,6 @@ async fn start_revisions(
         service.kv.revision_for(caller, request.from_revision, request.from_unix_ms, deadline).await?,
         filter.ranges(),
     );
-    if !service.router.is_partitioned() {
-        service
-            .router
-            .status_at_watch_level(
-                if from.is_some() { ReadConsistency::Local } else { ReadConsistency::Linearizable },
-                deadline,
-            )
-            .await?;
-    }
     let Some(from) = from else {
         let newest = service.router.common_revision(ranges, deadline).await?;
         return Ok((newest, newest));
@@ -218,17 +209,12 @@ async fn start_revisions(
             return if from > latest { Err(unknown_revision(from, latest)) } else { Ok((from, newest)) };
         }
     }
-    if !service.router.is_issued(from, deadline).await? {
+    if !service.router.confirm_revision(from, deadline).await? {
         return Err(unknown_revision(from, service.router.highest_seen()));
     }
-    if service.router.uses_tickets() {
-        // Boxed, so that it does not enlarge the future of every watch.
-        let is_closed = Box::pin(service.router.close_for_watch(ranges, from, deadline)).await?;
-        return Ok((from, if is_closed { from } else { newest }));
-    }
-    // WATCH-7: bring all partitions to `from`, or a later write could get an earlier revision.
-    service.router.advance_all(ranges, from, deadline).await?;
-    Ok((from, from))
+    // Boxed, so that it does not enlarge the future of every watch.
+    let is_closed = Box::pin(service.router.close_for_watch(ranges, from, deadline)).await?;
+    Ok((from, if is_closed { from } else { newest }))
 }
 
 /// Returns an upper bound on the staleness of this node's data for the filter's ranges. `known` is the bound that is

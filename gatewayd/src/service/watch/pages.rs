@@ -185,7 +185,7 @@ impl Feeds {
             }) {
                 moved.push(self.extend_to(wanted, part, page, query, until));
             }
-            if !moved.is_empty() && self.router.uses_tickets() {
+            if !moved.is_empty() {
                 // One ticket serves all partitions.
                 self.router.cover_with_ticket(wanted, until).await.map_err(|_| not_yet())?;
             }
@@ -206,12 +206,6 @@ impl Feeds {
         query: &ChangesQuery,
         until: Instant,
     ) -> Result<(), LocalQueryError> {
-        if !self.router.uses_tickets() {
-            self.router.advance(part.group, wanted, until).await.map_err(|_| not_yet())?;
-            let next = self.page_of(part, query, page.upto.clone(), true, until).await?;
-            extend(page, next);
-            return Ok(());
-        }
         let closed = self.router.close(part.group, wanted, until).await.map_err(|_| not_yet())?;
         if page.applied_index < closed.index {
             let next = self.read_page(part, query, (page.upto.clone(), closed.index), false, until).await?;

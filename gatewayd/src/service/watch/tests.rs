@@ -277,7 +277,7 @@ async fn the_retries_of_a_read_are_spaced_by_its_number_of_partitions() {
 }
 
 #[tokio::test]
-async fn mem_6_a_watch_proposes_nothing_while_the_only_partition_replays_its_log() {
+async fn a_watch_starts_at_the_latest_revision_while_the_only_partition_replays_its_log() {
     let mut node = TestNode::new(Config::default());
     node.set_leaders(1, 1);
     let (services, filter) = (node.services.clone(), Filter::new(vec![("x".into(), "y".into())], None));

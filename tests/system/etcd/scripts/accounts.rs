@@ -1,10 +1,9 @@
 //! Sets up authentication on a new cluster with etcdctl alone.
 
 use super::Etcdctl;
-use crate::etcd::{await_etcd, serving_etcd};
+use crate::etcd::serving_etcd;
 use crate::security::{add_user, run_as_root};
-use crate::support::releases::{released_server, this_server};
-use crate::support::{await_healthy, call, plain_test_cluster_of, put_ok, run, stop, test_cluster};
+use crate::support::{call, put_ok, run, test_cluster};
 use http::Method;
 use mareedb_testbed::tls::Protection;
 
@@ -75,24 +74,6 @@ async fn the_cli_mentions_the_etcd_accounts_where_it_reports_users() {
     expect(&format!("-o json backup verify {file}"), r#""etcd_accounts": 1"#);
     root.ok("auth disable");
     expect(&format!("restore {file} --replace --yes --without-users"), "because --without-users was specified");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_account_is_rejected_with_the_reason_until_an_upgrade_is_finalized() {
-    let Some(released) = released_server("0.3.0") else { return };
-    let mut testbed = serving_etcd(plain_test_cluster_of(released, 1, "")).await;
-    let node = &mut testbed.cluster.nodes[0];
-    stop(node);
-    node.set_executable(this_server());
-    node.start().unwrap();
-    await_healthy(&testbed).await;
-    await_etcd(&testbed).await;
-
-    let node = &testbed.cluster.nodes[0];
-    let Some(anonymous) = Etcdctl::new(node) else { return };
-    anonymous.fails("user add reader:pw", "run maree-db-cli cluster finalize");
-    run_as_root(node, "cluster finalize");
-    anonymous.ok("user add reader:pw");
 }
 
 /// ACCESS-11

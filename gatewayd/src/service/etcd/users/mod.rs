@@ -13,7 +13,7 @@ use crate::auth::{Caller, Policy, ReadConsistency, Requirement, Secrets};
 use crate::text::sanitize;
 use edit::{Edit, role_rights, user_rights};
 use mareedb_api::values::Power;
-use mareedb_api::{ApiError, ErrorCode, etcd as pb, v1};
+use mareedb_api::{etcd as pb, v1};
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -23,15 +23,6 @@ type Header = Option<pb::ResponseHeader>;
 fn require_plain_password(hashed_password: &str) -> Result<(), EtcdError> {
     let message = "nothing was changed: Maree-DB does not accept hashedPassword; send the password itself";
     if hashed_password.is_empty() { Ok(()) } else { Err(EtcdError::Other(Code::InvalidArgument, message.into())) }
-}
-
-/// The error of an edit. One that needs a finalized upgrade says so, because clients would retry `no leader` forever.
-struct EditError(EtcdError);
-
-impl From<ApiError> for EditError {
-    fn from(error: ApiError) -> EditError {
-        EditError(if error.code == ErrorCode::Unsupported { EtcdError::explaining(&error) } else { error.into() })
-    }
 }
 
 impl EtcdService {
@@ -45,8 +36,8 @@ impl EtcdService {
     ) -> Result<Header, EtcdError> {
         // This comes first, so that it cannot fail after the change has been made.
         let header = self.auth_header(deadline).await?;
-        let apply = |policy: &v1::Policy| edit.apply(policy, &secrets).map_err(EditError);
-        self.auth.edit_policy(caller, &apply, deadline).await.map_err(|EditError(error)| error)?;
+        let apply = |policy: &v1::Policy| edit.apply(policy, &secrets);
+        self.auth.edit_policy(caller, &apply, deadline).await?;
         Ok(header)
     }
 

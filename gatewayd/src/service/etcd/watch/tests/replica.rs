@@ -8,7 +8,7 @@ use mareedb_config::Config;
 use mareedb_ipc::once::Sessions;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply, SentReadCall};
-use mareedb_ipc::wire::stable::command::ETCD_LEVEL;
+use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{
     Change, ChangeKind, ChangesPage, ChangesQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse, Position,
@@ -78,7 +78,7 @@ impl Replica {
         assert_eq!(query.group, ETCD_GROUP);
         match &query.kind {
             LocalQueryKind::Status => Some(Ok(LocalQueryResponse::Status(ReplicaStatus {
-                level: ETCD_LEVEL,
+                level: LEVEL,
                 revision: self.newest,
                 clock_ms: 0,
                 due_ms: None,

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import processes
-from releases import RELEASES
+from releases import LATEST
 from report import Status
 
 BIN = Path(os.environ.get("CARGO_TARGET_DIR", "target")) / "debug"
@@ -135,7 +135,7 @@ def porcupine(_: int) -> list[Step]:
 
 
 def guide(_: int) -> list[Step]:
-    parts = "raft", "bft", "sizes", "discovery", "source", *(f"from-{version}" for version in RELEASES)
+    parts = "raft", "bft", "sizes", "discovery", "source", f"from-{LATEST}"
     return [fixed(part, f"scripts/guide {part}") for part in parts]
 
 
@@ -149,15 +149,9 @@ def models(_: int) -> list[Step]:
     return [fixed("all models", "tests/models/run")]
 
 
-def libraries(_: int) -> list[Step]:
-    """Compares the public items of the Rust libraries with each release."""
-    return [fixed("public items", "env -u RUSTC_WORKSPACE_WRAPPER scripts/semver")]
-
-
 # Each job with its share of the budget. The time that a job does not use goes to the later ones.
 JOBS: dict[str, tuple[int, Callable[[int], list[Step]]]] = {
     "docs": (1, docs),
-    "libraries": (3, libraries),
     "models": (1, models),
     "rules": (1, rules),
     "system": (1, system),

@@ -5,7 +5,7 @@ import sys
 from functools import partial
 
 from machine import Machine
-from releases import from_first_release, from_package
+from releases import from_package
 from security import copy_users, disable_security, enable_security, require_authentication
 from walk import SourceWalk, Walk, section, settings
 
@@ -309,7 +309,6 @@ PARTS = {
     "sizes": (sizes, 15),
     "discovery": (discovery, 4),
     "source": (from_source, 3),
-    "from-0.1.0": (from_first_release, 3),
 }
 
 

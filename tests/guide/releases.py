@@ -1,36 +1,11 @@
-"""Installs an earlier release as its manual describes, and upgrades it under load with the commands of docs/install.md."""
+"""Installs the latest release, and upgrades it under load with the commands of docs/install.md."""
 import json
 import os
 
-from load import Load
-from security import enable_security
-from walk import ROOT, SETTINGS, documented_commands, section, settings
+from walk import ROOT, documented_commands, section, settings
 
-# scripts/guide prepares the sources and executables of each release here.
+# scripts/guide prepares the package of the release here.
 RELEASES = f"{ROOT}/target/guide/releases"
-
-
-def from_first_release(walk, machines, next_server):
-    """Release 0.1.0 has neither a package nor TLS, so the secure run enables TLS and users after the upgrade."""
-    section("Installing release 0.1.0")
-    release = f"{RELEASES}/0.1.0"
-    for machine in machines:
-        machine.run("mkdir -p target/release packaging")
-        for file in "target/release/maree-db-server", "target/release/maree-db-cli", "packaging/maree-db.toml", "packaging/mareedb.service":
-            machine.copy(f"{release}/{file}", file)
-        for command in documented_commands(release, "## 2. Install", "The unit creates"):
-            walk.type(machine, command)
-        walk.type(machine, "useradd -m anna")
-        machine.run(f"cat >{SETTINGS}", settings(machine, machines))
-        walk.type(machine, "systemctl enable --now --no-block mareedb")
-    walk.await_healthy(machines)
-    load = Load([machine.host for machine in machines], None, {})
-    upgrade(walk, machines, documented_commands(ROOT, "### Upgrade from 0.1.0", "\n#"))
-    walk.type(machines[-1], "grep -c guide-before keys.jsonl", "1")
-    finalize(walk, machines)
-    if walk.is_secure:
-        enable_security(walk, machines, load)
-    return load.finish()
 
 
 def from_package(version, walk, machines, next_server):
@@ -62,13 +37,6 @@ def from_package(version, walk, machines, next_server):
     walk.type_as_user(follower, "maree-db-cli get guide-before", "kept")
     follow(walk, follower, commands)
     finalize(walk, machines)
-
-    section("The earlier release refuses the finalized data, and leaves it intact")
-    walk.type(follower, f"apt install ./{old_name}")
-    walk.type(follower, "systemctl restart mareedb; systemctl show -P ExecMainStatus mareedb", "84")
-    walk.type(follower, f"apt install ./{os.path.basename(package)}")
-    walk.restart(follower)
-    walk.type_as_user(follower, "maree-db-cli get guide-before", "kept")
     if walk.is_secure:
         for machine in machines:
             walk.check_secure(machine)
@@ -99,7 +67,7 @@ def upgrade(walk, machines, commands):
 
 
 def finalize(walk, machines):
-    """Finalizes the upgrade, and checks the old data and a transaction across partitions, which no earlier release has."""
+    """Finalizes the upgrade, and checks the old data and a transaction across partitions."""
     section("Finalizing the upgrade")
     first = machines[0]
     walk.type(first, "maree-db-cli cluster finalize")

@@ -86,7 +86,7 @@ async fn write(
 /// Writes the data to the key space that the clients of the first round use.
 pub(crate) async fn fill_data(cluster: &TestCluster, megabytes: u32) -> Result<(), String> {
     let batches = u64::from(megabytes) * BATCHES_PER_MB;
-    let bulk = Bulk { is_etcd: cluster.has_etcd_clients(), batches, ..Bulk::default() };
+    let bulk = Bulk { is_etcd: cluster.uses_etcd, batches, ..Bulk::default() };
     write(cluster, bulk.api(), data_prefix, batches).await?;
     *cluster.bulk.lock() = bulk;
     Ok(())

@@ -26,7 +26,6 @@ pub(crate) fn count(nodes: usize) -> usize {
 pub(crate) fn supports(fault: &Fault) -> bool {
     use Action::{
         CopyData, Diverge, EditTree, Join, KillDiscovering, KillForming, Move, RemoveData, Replace, StopForming,
-        Upgrade,
     };
     !matches!(
         fault.action,
@@ -37,7 +36,6 @@ pub(crate) fn supports(fault: &Fault) -> bool {
             | KillForming
             | Move
             | Diverge
-            | Upgrade
             | RemoveData
             | Replace
             | StopForming

@@ -57,9 +57,9 @@ pub struct Args {
     /// Security mode of the cluster. By default, the seed of each cluster's first round selects it.
     #[arg(long, value_enum)]
     pub protection: Option<Protection>,
-    /// Form each cluster with this release, and upgrade it during its first round.
-    #[arg(long, value_name = "VERSION")]
-    pub upgrade_from: Option<Release>,
+    /// Form each cluster with the latest release, and upgrade it during its first round.
+    #[arg(long)]
+    pub upgrade: bool,
     /// Number of gateway workers and storage shards on each node. With 0, two nodes have six workers and four
     /// shards, and the others one of each.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=8))]
@@ -75,7 +75,7 @@ pub struct Args {
     #[arg(long, value_name = "MB", default_value_t = 0)]
     pub fill_mb: u32,
     /// Start a new cluster every five rounds, and let the seed choose its mode, size, features and initial release.
-    #[arg(long, conflicts_with_all = ["nodes", "partitions", "etcd", "protection", "upgrade_from"])]
+    #[arg(long, conflicts_with_all = ["nodes", "partitions", "etcd", "protection", "upgrade"])]
     #[arg(conflicts_with_all = ["threads", "zones", "skewed_clocks"])]
     pub mixed: bool,
     /// The commit to record in the results. By default, it is the one that is checked out.
@@ -147,11 +147,8 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
     if args.partitions && args.nodes < 3 {
         return Err("--partitions needs 3 nodes or more".into());
     }
-    if args.bft && args.upgrade_from.is_some_and(Release::is_first) {
-        return Err("release 0.1.0 has no BFT mode".into());
-    }
-    for release in Release::all().filter(|release| args.mixed || args.upgrade_from == Some(*release)) {
-        release.server()?;
+    if args.mixed || args.upgrade {
+        Release::latest().server()?;
     }
     let commit = args.commit.clone().unwrap_or_else(checked_out_commit);
     let network = !args.loopback && Network::is_available();
@@ -174,7 +171,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         has_partitions: args.partitions,
         uses_etcd: args.etcd,
         protection: Protection::Open,
-        upgrades_from: args.upgrade_from,
+        upgrades_from: args.upgrade.then(Release::latest),
         threads: args.threads,
         has_zones: args.zones,
         has_skewed_clocks: args.skewed_clocks,

@@ -365,13 +365,9 @@ impl LogCursors {
     }
 }
 
-/// Runs all checkers on a history. Earlier releases do not order the revisions of different partitions.
-pub fn check_history(history: &History, has_partitions: bool, has_old_release: bool) -> Vec<Report> {
-    let revision_scope = match (has_partitions, has_old_release) {
-        (false, _) => RevisionScope::Group,
-        (true, false) => RevisionScope::Cluster,
-        (true, true) => RevisionScope::Key,
-    };
+/// Runs all checkers on a history.
+pub fn check_history(history: &History, has_partitions: bool) -> Vec<Report> {
+    let revision_scope = if has_partitions { RevisionScope::Cluster } else { RevisionScope::Group };
     all(history, &Options { revision_scope, ..Options::default() })
 }
 

@@ -93,8 +93,6 @@ pub enum Action {
     Move,
     /// Erases a member's disk and replaces the member with an empty node.
     Replace,
-    /// Upgrades a separate cluster from an earlier release, and kills a member during finalization.
-    Upgrade,
     /// Splits a partition among the clients' keys. Half of the time, also kills a daemon or a node.
     SplitPartition,
     /// Moves a replica to another node. Half of the time, also kills a daemon or a node.
@@ -116,8 +114,6 @@ pub enum Requirement {
     ControlGroups,
     /// An executable with injectable faults.
     InjectableFaults,
-    /// The executables of the earlier releases.
-    Releases,
     /// A cluster that was started with `--partitions`.
     Partitions,
 }
@@ -202,7 +198,6 @@ const fn fault(name: &'static str, action: Action, scope: Scope, duration_ms: (u
         | Action::LoseWrite
         | Action::Diverge
         | Action::JumpClock => Requirement::InjectableFaults,
-        Action::Upgrade => Requirement::Releases,
         Action::SplitPartition | Action::MoveReplica | Action::MoveLeader => Requirement::Partitions,
         _ => Requirement::Nothing,
     };
@@ -264,7 +259,6 @@ pub const FAULTS: &[Fault] = &[
     fault("member-join", Action::Join, Scope::Node, (0, 1500), 2),
     fault("member-move", Action::Move, Scope::Cluster, (0, 1500), 1),
     fault("member-replace", Action::Replace, Scope::Node, (0, 1000), 2),
-    fault("member-raise", Action::Upgrade, Scope::Cluster, (0, 500), 1),
     fault("partition-split", Action::SplitPartition, Scope::Node, (0, 150), 50),
     fault("partition-move", Action::MoveReplica, Scope::Node, (0, 400), 25),
     fault("partition-lead", Action::MoveLeader, Scope::Node, (0, 0), 10),

@@ -7,7 +7,7 @@ use mareedb_history::Random;
 use mareedb_testbed::release::Release;
 use mareedb_testbed::tls::Protection;
 
-/// One in this many clusters is filled, and one in this many runs in BFT mode. They take turns, as the releases do,
+/// One in this many clusters is filled, and one in this many runs in BFT mode. They take turns, as upgrades do,
 /// because a campaign has too few clusters to leave these features to chance.
 const FILLED_EVERY: u64 = 3;
 const BFT_EVERY: u64 = 7;
@@ -21,12 +21,8 @@ impl Setup {
         setup.fill_mb = if number.is_multiple_of(FILLED_EVERY) { self.fill_mb } else { 0 };
         setup.threads = *random.pick(&[0, 1, 2, 4]);
         setup.has_skewed_clocks = random.percent(50);
-        let releases = Release::all().filter(|release| !(setup.is_bft && release.is_first()));
-        let origins: Vec<_> = std::iter::once(None).chain(releases.map(Some)).collect();
-        // The origin shifts after each cycle of filled clusters, so that every origin is filled at some time.
-        let turn = number + number / (FILLED_EVERY * origins.len() as u64);
-        let origin = usize::try_from(turn % origins.len() as u64).expect("the index fits in usize");
-        setup.upgrades_from = origins[origin];
+        // Both periods above are odd, so half of the filled clusters and of those in BFT mode are upgraded too.
+        setup.upgrades_from = (!number.is_multiple_of(2)).then(Release::latest);
         if setup.is_bft {
             setup.nodes = 7;
             setup.protection = *random.pick(&[Protection::Open, Protection::Tls]);
@@ -41,17 +37,15 @@ impl Setup {
         setup
     }
 
-    /// Returns the names of the features that a round exercises. An upgrade round has only those of the old release.
+    /// Returns the names of the features that a round exercises. An upgrade round cannot skew the clocks.
     pub(crate) fn feature_names(&self, is_upgrading: bool) -> Vec<String> {
-        let has_tls = self.protection != Protection::Open && !(is_upgrading && self.is_secured_after_upgrade());
-        let has_groups = !(is_upgrading && self.gets_groups_after_upgrade());
         let features = [
             ("bft", self.is_bft),
-            ("partitions", self.has_partitions && has_groups),
-            ("etcd", self.uses_etcd && has_groups),
-            ("tls", has_tls),
-            ("users", has_tls && self.has_users()),
-            ("zones", self.has_zones && !is_upgrading),
+            ("partitions", self.has_partitions),
+            ("etcd", self.uses_etcd),
+            ("tls", self.protection != Protection::Open),
+            ("users", self.has_users()),
+            ("zones", self.has_zones),
             ("skewed-clocks", self.has_skewed_clocks && !is_upgrading),
             ("filled", self.fill_mb > 0),
         ];
@@ -73,24 +67,14 @@ impl Setup {
             (" --etcd", self.uses_etcd),
             (" --zones", self.has_zones),
             (" --skewed-clocks", self.has_skewed_clocks),
+            (" --upgrade", self.upgrades_from.is_some()),
         ];
         text.extend(flags.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)));
-        text.extend(self.upgrades_from.map(|release| format!(" --upgrade-from {release}")));
         text
     }
 
     pub(crate) fn has_users(&self) -> bool {
         self.protection == Protection::Users && !self.is_bft
-    }
-
-    /// Returns whether the cluster needs TLS but starts with a release that does not support it.
-    pub(crate) fn is_secured_after_upgrade(&self) -> bool {
-        self.protection != Protection::Open && self.upgrades_from.is_some_and(Release::is_first)
-    }
-
-    /// Returns whether the cluster starts with a release that has neither partitions nor the etcd group.
-    pub(crate) fn gets_groups_after_upgrade(&self) -> bool {
-        self.upgrades_from.is_some_and(|release| !release.has_partitions_and_etcd())
     }
 }
 
@@ -113,20 +97,18 @@ mod tests {
         let all = (1..=40_000).map(|cluster| chosen(cluster * ROUNDS));
         let (bft, raft): (BTreeSet<_>, BTreeSet<_>) =
             all.map(|setup| setup.feature_names(false)).partition(|names| names.iter().any(|name| name == "bft"));
-        // Threads, clocks and data vary in both modes.
-        let (releases, common) = (Release::all().count(), 4 * 2 * 2);
-        assert_eq!((raft.len(), bft.len()), ((releases + 1) * 3 * 2 * 2 * 2 * common, releases * 2 * common));
+        // Threads, clocks, data and upgrades vary in both modes.
+        let common = 4 * 2 * 2 * 2;
+        assert_eq!((raft.len(), bft.len()), (3 * 2 * 2 * 2 * common, 2 * common));
         assert!((2..=ROUNDS).all(|seed| chosen(seed).options() == chosen(1).options()));
         assert_eq!((1..=6 * ROUNDS).filter(|seed| chosen(*seed).fill_mb > 0).count() as u64, 2 * ROUNDS);
     }
 
     #[test]
-    fn an_upgrade_round_counts_only_the_features_of_the_old_release() {
-        let all = Setup { has_partitions: true, uses_etcd: true, protection: Protection::Users, ..plain() };
-        let from = |version: &str| Setup { upgrades_from: version.parse().ok(), ..all.clone() };
-        assert_eq!(from("0.1.0").feature_names(true), ["upgrading-0.1.0"]);
-        assert_eq!(from("0.2.0").feature_names(true), ["tls", "users", "upgrading-0.2.0"]);
-        assert_eq!(from("0.3.0").feature_names(true), ["partitions", "etcd", "tls", "users", "upgrading-0.3.0"]);
-        assert_eq!(from("0.1.0").feature_names(false), ["partitions", "etcd", "tls", "users", "upgraded-0.1.0"]);
+    fn an_upgrade_round_does_not_count_skewed_clocks() {
+        let release = Release::latest();
+        let setup = Setup { uses_etcd: true, has_skewed_clocks: true, upgrades_from: Some(release), ..plain() };
+        assert_eq!(setup.feature_names(true), ["etcd", &format!("upgrading-{release}")]);
+        assert_eq!(setup.feature_names(false), ["etcd", "skewed-clocks", &format!("upgraded-{release}")]);
     }
 }

@@ -25,7 +25,6 @@ pub mod inject;
 mod partitions;
 mod past_reads;
 pub mod programs;
-pub mod release;
 pub mod results;
 pub mod round;
 pub mod schedule;

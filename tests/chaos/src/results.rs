@@ -27,7 +27,7 @@ pub struct RoundResult {
     /// The commit from which the executables were built, or empty if it is unknown.
     #[serde(default)]
     pub commit: String,
-    /// The features that the round exercised, such as `etcd`, `users` or `upgrading-0.2.0`.
+    /// The features that the round exercised, such as `etcd`, `users` or `upgrading-0.4.0`.
     #[serde(default)]
     pub features: Vec<String>,
     /// The fault pattern: `alone`, `pairs` or `storm`.

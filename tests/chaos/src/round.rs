@@ -8,7 +8,7 @@ use crate::contents::{self, RetainedKeys};
 use crate::fault::{Fault, Requirement};
 use crate::gaps::{AckLog, InjectedFault};
 use crate::inject::{self, rolling_upgrade};
-use crate::programs::{Checked, Programs};
+use crate::programs::Programs;
 use crate::results::RoundResult;
 use crate::schedule::Schedule;
 use crate::workload::{DEFAULT_CLIENTS, PlantedFault, Workload, open_bank, read_all, run_client};
@@ -16,7 +16,6 @@ use crate::{bulk, byzantine, past_reads, seals};
 use futures::future::join_all;
 use mareedb_history::Random;
 use mareedb_history::{Consistency, History, Recorder};
-use mareedb_testbed::release::Release;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -91,7 +90,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     let mut schedule = Schedule::new(plan.seed, cluster.count(), load_ms, &faults);
     schedule.injections.retain(|injection| inject::is_possible(cluster, injection));
     let byzantine_behaviour = match old_release {
-        // An upgrade cannot be finalized while a member is silent.
+        // A release has no injectable faults, so its nodes cannot misbehave.
         Some(_) => None,
         None => byzantine::start(cluster, plan.seed).map_err(|error| error.to_string())?,
     };
@@ -111,18 +110,13 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         plan.clients,
         plan.planted_fault,
         cluster.has_partitions,
-        old_release.is_some_and(Release::is_first),
     );
-    if cluster.has_partitions && old_release.is_none_or(Release::has_partitions_and_etcd) {
-        // Transactions cannot cross a boundary until an upgrade is finalized.
-        for boundary in workload.initial_boundaries(plan.load, old_release.is_none()) {
+    if cluster.has_partitions {
+        for boundary in workload.initial_boundaries(plan.load) {
             inject::split_at(cluster, &boundary).await?;
         }
     }
-    let mut programs = match old_release {
-        Some(release) if release.is_first() => None,
-        _ => Some(Programs::start(cluster, &label, plan).await?),
-    };
+    let mut programs = Programs::start(cluster, &label, plan).await?;
     // The watches must see the opening, and it must not use up the time of the load and its faults.
     if cluster.has_partitions {
         let client = readers(cluster, cluster.api()).swap_remove(0);
@@ -136,7 +130,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     let targets = Arc::new(cluster.targets()[..cluster.honest()].to_vec());
     let root = Random::new(plan.seed);
     let new_client = |number: usize| {
-        let api = if cluster.has_etcd_clients() {
+        let api = if cluster.uses_etcd {
             Api::Etcd
         } else if (number / cluster.honest()).is_multiple_of(2) {
             Api::Rest
@@ -185,9 +179,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         injected_faults.extend(injection_task.await.map_err(|error| error.to_string())?);
     }
     let end_ms = acks.now_ms().min(load_ms);
-    if let Some(programs) = &mut programs {
-        programs.stop().await;
-    }
+    programs.stop().await;
     let mut findings = Vec::new();
     if byzantine_behaviour.is_some() {
         findings.extend(byzantine::check_progress(cluster, &label).await.err());
@@ -197,13 +189,13 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         client.await.map_err(|error| error.to_string())?;
     }
     let mut retained = None;
-    let mut checked = Checked::default();
+    let mut checked;
     let tamperings = injected_faults.iter().filter(|fault| matches!(fault.kind, "odd-outcome" | "tree-edited"));
     let tampered_at = tamperings.map(|fault| acks.started() + Duration::from_millis(fault.started_ms)).min();
     let healed = checks::await_recovery(cluster, &label).await;
     if healed.is_ok() {
         let api = cluster.api();
-        if cluster.has_etcd_clients() {
+        if cluster.uses_etcd {
             findings.extend(checks::await_writes(&mut readers(cluster, api), &label).await.err());
         }
         let reads = (clients..clients + FINAL_READERS).map(|number| {
@@ -211,9 +203,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         });
         let unread = join_all(reads).await.into_iter().filter_map(Result::err);
         findings.extend(unread.map(|it| Finding::new("LIVE-4", format!("cannot read after healing: {it}"))));
-        if let Some(programs) = programs {
-            checked = Box::pin(programs.check(cluster, tampered_at)).await;
-        }
+        checked = Box::pin(programs.check(cluster, tampered_at)).await;
         findings.extend(heads.check(cluster).await.err());
         findings.extend(checks::check_leaders(cluster).await);
         findings.extend(byzantine::check_no_forged_writes(cluster).await);
@@ -225,14 +215,14 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
             Ok(keys) => checked.counts.extend([("initial-keys".to_owned(), keys)]),
             Err(finding) => findings.push(finding),
         }
-        // BFT mode has one group, whose digests were compared. An upgrade from the first release has no chains yet.
-        if plan.restores && !cluster.is_bft && !old_release.is_some_and(Release::is_first) {
+        // BFT mode has one group, whose digests were compared.
+        if plan.restores && !cluster.is_bft {
             match seals::check(cluster).await {
                 Ok(groups) => checked.counts.extend([("sealed-groups".to_owned(), groups)]),
                 Err(finding) => findings.push(finding),
             }
         }
-    } else if let Some(programs) = programs {
+    } else {
         checked = programs.check_observations(cluster, tampered_at).await;
     }
     findings.append(&mut checked.findings);
@@ -254,11 +244,8 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     findings.extend(malformed.into_iter().map(|message| Finding::new("ANSWER", message)));
     let history = recorder.take().map_err(|error| error.to_string())?;
     // Use a blocking thread, so that the cluster's background tasks keep running.
-    let (has_partitions, has_old_release) =
-        (cluster.has_partitions && !cluster.has_etcd_clients(), old_release.is_some());
-    let checking = tokio::task::spawn_blocking(move || {
-        (checks::check_history(&history, has_partitions, has_old_release), history)
-    });
+    let has_partitions = cluster.has_partitions && !cluster.uses_etcd;
+    let checking = tokio::task::spawn_blocking(move || (checks::check_history(&history, has_partitions), history));
     let (reports, history) = checking.await.map_err(|error| error.to_string())?;
     findings.extend(checks::violations(&reports));
     // In BFT mode, a snapshot has no history.
@@ -283,8 +270,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         delete_keys(new_client(clients), &label).await;
     }
     if findings.is_empty() && old_release.is_some() {
-        let completed = cluster.complete_upgrade().await;
-        findings.extend(completed.err().map(|reason| Finding::new("LIVE-4", format!("after the upgrade: {reason}"))));
+        cluster.complete_upgrade();
     }
     line.add_reports(&reports, heal_ms);
     line.set_findings(&findings);

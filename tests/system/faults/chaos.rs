@@ -1,6 +1,7 @@
 //! Runs a short chaos test with fixed seeds, and checks that the runner detects lost writes and unexpected process
 //! exits.
 
+use crate::support::releases::executables;
 use crate::support::server_with_faults;
 use mareedb_chaos::checks::LogCursors;
 use mareedb_chaos::cluster::{Setup, TestCluster};
@@ -10,6 +11,7 @@ use mareedb_chaos::workload::PlantedFault;
 use mareedb_history::{Call, Outcome};
 use mareedb_testbed::disk::Disk;
 use mareedb_testbed::net::Network;
+use mareedb_testbed::release::Release;
 use mareedb_testbed::tls::Protection;
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
@@ -110,6 +112,26 @@ async fn invariants_hold_over_the_etcd_api_while_daemons_are_killed() {
     assert!(line.ops["ok"] > 50 && line.faults.len() >= 2, "{line:?}");
     let kinds = ["events", "locks", "initial-keys", "restored-keys"];
     assert!(kinds.iter().all(|kind| line.programs[*kind] > 0), "{line:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs in ./test --long"]
+async fn invariants_hold_across_partitions_while_the_latest_release_is_upgraded() {
+    if executables(Release::latest().version).is_none() {
+        return;
+    }
+    let old = |setup| Setup {
+        nodes: 4,
+        has_partitions: true,
+        protection: Protection::Users,
+        upgrades_from: Some(Release::latest()),
+        ..setup
+    };
+    let plan = Plan { min_writes: 200, restores: true, ..plan(5, "kill", PlantedFault::None) };
+    let Round { findings, line, schedule, .. } = rounds_on(old, |_| (), &[plan]).await.remove(0);
+    assert!(findings.is_empty(), "{findings:#?}\n{schedule:#?}");
+    assert!(line.features.contains(&format!("upgrading-{}", Release::latest())), "{line:?}");
+    assert!(!line.faults.is_empty() && line.programs["watched-transfers"] > 0, "{line:?}");
 }
 
 /// PART-6: in the second round, a planted fault makes the nodes read ranges at a revision that is too old.

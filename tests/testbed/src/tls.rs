@@ -94,11 +94,6 @@ pub fn require_authentication<'a>(node: &Node, all: impl IntoIterator<Item = &'a
     as_root("auth close").map(drop)
 }
 
-/// Allows [`USER`] to write all etcd keys, in a cluster that required authentication before it had the etcd API.
-pub fn grant_etcd_keys(node: &Node, cli: &Path) -> io::Result<()> {
-    run_as_root(node, cli, &format!("user grant {USER} --etcd-write=")).map(drop)
-}
-
 /// Runs a CLI command with the node's own credentials.
 fn run_as_root(node: &Node, cli: &Path, line: &str) -> io::Result<String> {
     let mut command = Command::new(cli);

@@ -70,7 +70,7 @@ async fn restart_exited_nodes(cluster: Arc<TestCluster>) {
 async fn watch_leaders(cluster: Arc<TestCluster>) {
     let mut leaders = Leaders::default();
     loop {
-        let tracked = if cluster.has_etcd_clients() { ETCD_GROUP } else { FIRST_DATA_GROUP };
+        let tracked = if cluster.uses_etcd { ETCD_GROUP } else { FIRST_DATA_GROUP };
         tokio::time::sleep(LEADER_POLL).await;
         let names = cluster.names();
         let requests: Vec<_> = (0..cluster.count())

@@ -15,7 +15,6 @@ use crate::bulk::{self, Bulk};
 use crate::byzantine;
 use crate::checks::{Finding, HEAL_TIMEOUT};
 use crate::client::{Api, Target};
-use crate::release::install_release;
 use files::{FilesGuard, FilesLock};
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options, Placement};
 use mareedb_testbed::directory::{self, RunDirectory};
@@ -172,7 +171,7 @@ impl TestCluster {
         }
         let cli = setup.server.with_file_name("maree-db-cli");
         for (at, node) in prepared.nodes.iter().enumerate() {
-            if setup.protection != Protection::Open && !setup.is_secured_after_upgrade() {
+            if setup.protection != Protection::Open {
                 tls::require(node, &cli).map_err(to_text)?;
             }
             node.set_peers(&members).map_err(to_text)?;
@@ -200,7 +199,7 @@ impl TestCluster {
                 std::fs::write(&node.config, text.replace("replication_factor = 3", &all)).map_err(to_text)?;
             }
             if let Some(release) = setup.upgrades_from {
-                install_release(&mut node, release).map_err(to_text)?;
+                node.set_executable(release.server()?);
             }
             slots.push(NodeSlot {
                 node: parking_lot::Mutex::new(node),
@@ -248,7 +247,7 @@ impl TestCluster {
         let setup = &self.setup;
         self.await_healthy(START_TIMEOUT).await?;
         let has_spare = self.operator.lock().await.is_some();
-        if has_spare && !setup.upgrades_from.is_some_and(Release::is_first) {
+        if has_spare {
             let deadline = Instant::now() + START_TIMEOUT;
             let mut client = self.node(0).client();
             while !client.finalize().await {
@@ -258,17 +257,13 @@ impl TestCluster {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
-        if !setup.gets_groups_after_upgrade() {
-            self.await_groups().await?;
-        }
-        if setup.has_users() && !setup.is_secured_after_upgrade() {
+        self.await_groups().await?;
+        if setup.has_users() {
             self.require_authentication(&setup.server.with_file_name("maree-db-cli")).await?;
         }
         if setup.fill_mb > 0 {
             bulk::fill_data(self, setup.fill_mb).await?;
-            if !setup.upgrades_from.is_some_and(Release::is_first) {
-                bulk::fill_history(self, setup.fill_mb).await?;
-            }
+            bulk::fill_history(self, setup.fill_mb).await?;
             self.await_healthy(START_TIMEOUT).await?;
         }
         Ok(())
@@ -295,14 +290,9 @@ impl TestCluster {
         self.setup.upgrades_from.filter(|_| !self.is_upgraded.load(Ordering::Relaxed))
     }
 
-    /// Returns whether the clients of the current round use the etcd API.
-    pub(crate) fn has_etcd_clients(&self) -> bool {
-        self.uses_etcd && self.upgrading_from().is_none_or(Release::has_partitions_and_etcd)
-    }
-
-    /// Returns the API with which the runner reaches the keys of the current round.
+    /// Returns the API with which the runner reaches the keys.
     pub(crate) fn api(&self) -> Api {
-        if self.has_etcd_clients() { Api::Etcd } else { Api::Rest }
+        if self.uses_etcd { Api::Etcd } else { Api::Rest }
     }
 
     /// Returns whether the cluster was filled before its first round.
@@ -317,7 +307,7 @@ impl TestCluster {
 
     /// Returns the offset of a node's wall clock during a round, or `None` if the clocks are not skewed.
     pub(crate) fn clock_skew_ms(&self, at: usize) -> Option<i64> {
-        // Earlier releases cannot shift their clocks.
+        // Shifting a clock is an injectable fault, which a release does not have.
         self.setup.clock_skew_ms(at).filter(|_| self.upgrading_from().is_none())
     }
 
@@ -326,30 +316,9 @@ impl TestCluster {
         self.setup.feature_names(self.upgrading_from().is_some())
     }
 
-    /// Enables the features that the old release did not have, after the round that upgraded the cluster.
-    pub(crate) async fn complete_upgrade(&self) -> Result<(), String> {
+    /// Records that the round that upgraded the cluster is over.
+    pub(crate) fn complete_upgrade(&self) {
         self.is_upgraded.store(true, Ordering::Relaxed);
-        let cli = self.server.with_file_name("maree-db-cli");
-        if self.setup.is_secured_after_upgrade() {
-            if let Some(spare) = &*self.operator.lock().await {
-                tls::require(&spare.node, &cli).map_err(to_text)?;
-            }
-            for at in 0..self.count() {
-                // `restart_exited_nodes` starts the node when it is unlocked.
-                let mut node = self.node(at);
-                node.kill9().and_then(|()| tls::require(&node, &cli)).map_err(to_text)?;
-            }
-            self.await_healthy(START_TIMEOUT).await?;
-            if self.setup.has_users() {
-                self.require_authentication(&cli).await?;
-            }
-        } else if self.setup.has_users() && self.uses_etcd && self.setup.gets_groups_after_upgrade() {
-            tls::grant_etcd_keys(&self.node(0), &cli).map_err(to_text)?;
-        }
-        if self.setup.fill_mb > 0 && self.setup.upgrades_from.is_some_and(Release::is_first) {
-            bulk::fill_history(self, self.setup.fill_mb).await?;
-        }
-        self.await_groups().await
     }
 
     /// Returns the number of nodes.

@@ -14,7 +14,6 @@ mod requested;
 mod ring;
 pub(crate) mod rolling_upgrade;
 mod tampering;
-mod upgrade;
 
 pub(crate) use partitions::split_at;
 pub(crate) use requested::reset_clock;
@@ -77,7 +76,6 @@ pub fn is_possible(cluster: &TestCluster, injection: &Injection) -> bool {
         Requirement::Disk => cluster.disk(0).is_some(),
         Requirement::ControlGroups => memory::is_available(),
         Requirement::InjectableFaults => cluster.injects_faults,
-        Requirement::Releases => upgrade::older_formats().all(|release| release.server().is_ok()),
     }
 }
 
@@ -141,7 +139,6 @@ pub async fn inject(
         Action::Join => fault.join_and_leave(false).await,
         Action::Move => fault.join_and_leave(true).await,
         Action::Replace => fault.replace().await,
-        Action::Upgrade => fault.inject_upgrade().await,
         Action::SplitPartition => fault.split_partition().await,
         Action::MoveReplica => fault.move_replica().await,
         Action::MoveLeader => fault.move_leader().await,

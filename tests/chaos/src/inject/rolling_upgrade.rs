@@ -1,18 +1,17 @@
-//! Upgrades the cluster under test from an earlier release, during the load and faults of its first round.
+//! Upgrades the cluster under test from the latest release, during the load and faults of its first round.
 
 use super::ActiveFault;
 use crate::checks::{Finding, HEAL_TIMEOUT};
 use crate::cluster::TestCluster;
 use crate::fault::{Action, Fault};
-use crate::release::{install_current, install_release};
 use crate::workload::Workload;
 use mareedb_history::Random;
 use mareedb_testbed::release::Release;
 use nix::sys::signal::Signal;
 use std::time::{Duration, Instant};
 
-/// Returns whether a fault may occur during an upgrade. Releases have no injectable faults, and members and partitions
-/// cannot change until the upgrade is finalized.
+/// Returns whether a fault may occur during an upgrade. Releases have no injectable faults, and an operator does not
+/// change members or partitions while restarting the nodes.
 pub(crate) fn supports(fault: &Fault) -> bool {
     use Action::{Kill, KillAll, KillDaemons, KillMajority, KillNode};
     matches!(fault.action, Kill(_) | KillDaemons | KillNode | KillMajority | KillAll) || fault.name.starts_with("net-")
@@ -28,30 +27,27 @@ pub(crate) async fn run(
     mut random: Random,
 ) -> Result<(), Finding> {
     let (count, first) = (cluster.count(), random.index(cluster.count()));
-    let mut steps: Vec<_> = (0..count).map(|step| ((first + step) % count, None)).collect();
+    let (old, new) = (&from.server().map_err(Finding::runner)?, &cluster.server);
+    let mut steps: Vec<_> = (0..count).map(|step| ((first + step) % count, new)).collect();
     if random.percent(50) {
-        steps.insert(1 + random.index(count), (first, Some(from)));
-        steps.push((first, None));
+        steps.insert(1 + random.index(count), (first, old));
+        steps.push((first, new));
     }
     let mut pace = tokio::time::interval(load.div_f64(steps.len() as f64 + 3.0).max(Duration::from_millis(1)));
     pace.tick().await;
-    for (node, release) in steps {
+    for (node, server) in steps {
         pace.tick().await;
         let restart = ActiveFault { cluster, node, duration: Duration::ZERO, random: random.clone(), workload };
         restart.stop_and_hold_down(Signal::SIGTERM).await;
-        let installed = match release {
-            Some(release) => install_release(&mut cluster.node(node), release),
-            None => install_current(&mut cluster.node(node), &cluster.server),
-        };
+        cluster.node(node).set_executable(server.clone());
         cluster.release(node);
-        installed.map_err(Finding::runner)?;
         restart.await_serving(&[node]).await;
     }
     pace.tick().await;
     finalize(cluster).await
 }
 
-/// Requests finalization until every node confirms it.
+/// Requests finalization until every node confirms it. It changes nothing unless the format level is new.
 async fn finalize(cluster: &TestCluster) -> Result<(), Finding> {
     let deadline = cluster.deadline_after_faults(HEAL_TIMEOUT);
     while futures::future::join_all((0..cluster.count()).map(|at| finalize_on(cluster, at))).await.contains(&false) {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 /// Time by which the logged time, which ends the retention, may run ahead of real time (BFT-22). It also covers the
 /// delay of a log line.
 pub(crate) const TOLERANCE: Duration = Duration::from_secs(2);
-/// Part of the message that storaged logs when it installs a snapshot, in every release.
+/// Part of the message that storaged logs when it installs a snapshot.
 pub(crate) const INSTALLED: &str = "snapshot installed";
 /// Parts of the error messages for missing history and for a corrupt replica. The same code has other reasons, such as
 /// an unknown revision, which no fault explains.

@@ -53,7 +53,6 @@ pub struct Programs {
 }
 
 /// The result of [`Programs::check`].
-#[derive(Default)]
 pub struct Checked {
     /// The violations.
     pub findings: Vec<Finding>,
@@ -81,9 +80,9 @@ impl Programs {
     /// # Errors
     /// Returns an error if a watch cannot be opened.
     pub async fn start(cluster: &TestCluster, label: &str, plan: &Plan) -> Result<Programs, String> {
-        let (shared, mut tasks) = (Arc::new(Shared::new(label, cluster.has_etcd_clients())), Tasks::default());
+        let (shared, mut tasks) = (Arc::new(Shared::new(label, cluster.uses_etcd)), Tasks::default());
         let endpoints: Vec<_> = (0..cluster.honest()).map(|at| cluster.node(at).grpc()).collect();
-        let client = if cluster.has_etcd_clients() {
+        let client = if cluster.uses_etcd {
             let addrs: Vec<_> = (0..cluster.honest()).map(|at| cluster.node(at).etcd()).collect();
             Client::Etcd(Box::new(etcd::start(&shared, &addrs, &mut tasks).await?))
         } else {

@@ -18,7 +18,6 @@ pub(super) async fn check(cluster: &TestCluster, shared: &Arc<Shared>, path: &Pa
     let options =
         Options { server: cluster.server.clone(), dir, hosts: addresses.hosts.clone(), config: String::new() };
     let mut new = Cluster::prepare(&options).map_err(Finding::runner)?;
-    // The round that upgrades a cluster may create the etcd key space before it has clients.
     if cluster.uses_etcd {
         new.enable_etcd().map_err(Finding::runner)?;
     }

@@ -59,9 +59,6 @@ pub struct Workload {
     /// Whether the cluster has partitions. If so, one bank is used for the whole round and one set is long-lived, so
     /// that both span a partition boundary for a long time.
     has_partitions: bool,
-    /// Whether some nodes run release 0.1.0. It has no staleness bounds, and can apply a put whose upload was aborted,
-    /// which violates BODY-1.
-    has_first_release: bool,
     planted: PlantedFault,
     lost: Mutex<Option<LostWrite>>,
 }
@@ -97,7 +94,6 @@ impl Workload {
         clients: u8,
         planted: PlantedFault,
         has_partitions: bool,
-        has_first_release: bool,
     ) -> Arc<Workload> {
         Arc::new(Workload {
             label,
@@ -109,7 +105,6 @@ impl Workload {
             banks: Mutex::default(),
             objects: Mutex::default(),
             has_partitions,
-            has_first_release,
             planted,
             lost: Mutex::default(),
         })
@@ -134,11 +129,11 @@ impl Workload {
         format!("{}/long{:03}", self.label, generation / LONG_SET_GENERATIONS)
     }
 
-    /// Returns a split key in the middle of each long-lived set of a round, and in its bank if `splits_bank` is set.
-    pub(crate) fn initial_boundaries(&self, load: Duration, splits_bank: bool) -> BTreeSet<String> {
+    /// Returns a split key in the middle of each long-lived set of a round, and in its bank.
+    pub(crate) fn initial_boundaries(&self, load: Duration) -> BTreeSet<String> {
         let generations = 0..load.as_secs().div_ceil(GENERATION.as_secs());
         let sets = generations.map(|generation| format!("{}/3", self.long_set(generation)));
-        sets.chain(splits_bank.then(|| format!("{}/0/b/a2", self.label))).collect()
+        sets.chain([format!("{}/0/b/a2", self.label)]).collect()
     }
 
     /// Picks a split key among the keys that are or will soon be in use: within the bank or a set, or among the
@@ -322,7 +317,7 @@ impl Worker {
     /// Picks a staleness bound (LIN-4). A longer bound would test nothing, because objects get new names before it
     /// elapses. Where there are no bounds, as in the etcd API, the clients read linearizably instead.
     fn pick_staleness(&mut self) -> Consistency {
-        if self.client.api() == Api::Etcd || self.workload.has_first_release {
+        if self.client.api() == Api::Etcd {
             return Consistency::Linearizable;
         }
         Consistency::MaxStalenessMs(self.random.between((1, 1000)))

@@ -22,9 +22,7 @@ impl Worker {
             },
             48..=70 => self.put(&key).await,
             // Each truncated upload opens a connection.
-            71..=74 if !self.workload.has_first_release && self.is_among(DEFAULT_CLIENTS) => {
-                self.put_truncated(&key).await
-            }
+            71..=74 if self.is_among(DEFAULT_CLIENTS) => self.put_truncated(&key).await,
             75..=79 => self.delete(&key).await,
             _ => self.swap(&key).await,
         }

@@ -4,4 +4,5 @@ mod corpora;
 mod invariants;
 mod layers;
 mod protos;
+mod rust_client;
 mod structure;

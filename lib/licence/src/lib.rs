@@ -10,8 +10,6 @@ use ed25519_dalek::{Signature, Signer, VerifyingKey};
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-/// The name of [`LicenceError`] in release 0.2.0.
-pub use LicenceError as Problem;
 pub use ed25519_dalek::SigningKey;
 pub use text::BYTES_MAX;
 
@@ -54,13 +52,6 @@ pub enum LicenceError {
     UnknownKey(String),
 }
 
-impl LicenceError {
-    /// The name of [`LicenceError::Modified`] in release 0.2.0.
-    #[deprecated(note = "use `Modified`")]
-    #[expect(non_upper_case_globals, reason = "it stands in for a variant")]
-    pub const Changed: LicenceError = LicenceError::Modified;
-}
-
 impl fmt::Display for LicenceError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -94,12 +85,6 @@ fn key_id(key: &VerifyingKey) -> String {
 /// Formats the public half of `key` as a line of `public-keys.txt`.
 pub fn public_key_line(key: &SigningKey) -> String {
     BASE64_STANDARD.encode(key.verifying_key().as_bytes())
-}
-
-/// The name of [`public_key_line`] in release 0.2.0.
-#[deprecated(note = "use `public_key_line`")]
-pub fn public_line(key: &SigningKey) -> String {
-    public_key_line(key)
 }
 
 /// Parses one public key per line. Lines that start with `#` are comments.

@@ -135,12 +135,3 @@ proptest! {
         }
     }
 }
-
-#[test]
-#[expect(deprecated, reason = "the test is about a deprecated name")]
-fn a_match_on_the_released_names_of_the_errors_is_exhaustive() {
-    match LicenceError::Modified {
-        crate::Problem::Changed => {}
-        crate::Problem::Malformed(text) | crate::Problem::UnknownKey(text) => panic!("{text}"),
-    }
-}

@@ -4,7 +4,6 @@
 
 mod chain;
 mod client_configs;
-mod deprecated;
 mod der;
 mod etcd_port;
 mod files;
@@ -16,8 +15,6 @@ mod tests;
 mod verify;
 
 pub use chain::Validity;
-#[allow(deprecated, reason = "they are part of release 0.2.0")]
-pub use deprecated::{Bundle, Unfit, failure, is_plain, shown_by};
 pub use etcd_port::EtcdExpiring;
 pub use files::{FileError, Files};
 pub use identity::{Certificate, Identity, Kind};

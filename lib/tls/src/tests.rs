@@ -226,12 +226,11 @@ fn ec_key_without_public_part_is_accepted() {
 }
 
 #[test]
-#[expect(deprecated, reason = "the test is about deprecated names")]
-fn the_released_function_names_detect_a_server_without_tls() {
+fn a_server_without_tls_is_detected() {
     let (mut client, mut server) = std::os::unix::net::UnixStream::pair().unwrap();
     server.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").unwrap();
-    let error = shown_by(&mut client, "node1").unwrap_err();
-    assert!(failure(&error).is_some_and(is_plain), "{error}");
+    let error = server_certificates(&mut client, "node1").unwrap_err();
+    assert!(tls_error(&error).is_some_and(is_plaintext), "{error}");
 }
 
 #[test]

@@ -20,10 +20,6 @@ pub struct KeyState<'a> {
     pub version: u64,
 }
 
-/// The name of [`KeyState`] in release 0.2.0.
-#[deprecated(note = "use `KeyState`")]
-pub type Held<'a> = KeyState<'a>;
-
 /// The message that a validator signs for one read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AttestedText(Vec<u8>);

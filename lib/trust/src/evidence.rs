@@ -157,13 +157,4 @@ impl Evidence {
         }
         Ok(())
     }
-
-    /// The name of [`Evidence::check_successor`] in release 0.2.0.
-    ///
-    /// # Errors
-    /// See [`Evidence::check_successor`].
-    #[deprecated(note = "use `check_successor`")]
-    pub fn admits(&self, later: &Checkpoint) -> Result<(), VerifyError> {
-        self.check_successor(later)
-    }
 }

@@ -21,8 +21,6 @@ mod tests;
 pub mod tiles;
 
 pub use error::VerifyError;
-/// The name of [`VerifyError`] in release 0.2.0.
-pub use error::VerifyError as Broken;
 pub use file::FILE_BYTES_MAX;
 pub use hash::Hash;
 pub use note::Malformed;

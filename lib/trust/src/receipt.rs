@@ -15,10 +15,6 @@ pub struct OwnedWrite {
     pub value: Option<Vec<u8>>,
 }
 
-/// The name of [`OwnedWrite`] in release 0.2.0.
-#[deprecated(note = "use `OwnedWrite`")]
-pub type Written = OwnedWrite;
-
 impl OwnedWrite {
     /// Borrows the key and value as a [`Write`].
     pub fn as_write(&self) -> Write<'_> {

@@ -139,9 +139,3 @@ fn an_anchor_is_the_last_whole_tile_before_the_end() {
     let sizes = [0, 255, 256, 257, 600].map(anchor_size);
     assert_eq!(sizes, [None, None, None, Some(256), Some(512)]);
 }
-
-#[test]
-#[expect(deprecated, reason = "the test is about a deprecated name")]
-fn the_released_name_of_check_successor_still_works() {
-    assert_eq!(receipt(3, 10).admits(&checkpoint(9)), Err(crate::Broken::RolledBack { before: 10, now: 9 }));
-}

@@ -20,11 +20,6 @@ const DOCUMENTS: [&str; 7] = [
 /// permission.
 const REQUESTS: [&str; 9] =
     ["AuthChange", "UserChange", "RoleChange", "TokenChange", "Rights", "Policy", "User", "Role", "EtcdAccounts"];
-/// The starts of the names of the etcd API's methods that release 0.3.0 did not have.
-const ADDED_ETCD_METHODS: &[&str] =
-    &["RangeStream", "AuthEnable", "AuthDisable", "User", "Role", "Member", "MoveLeader", "Snapshot", "Hash"];
-/// The number of fields that `RestoreResponse` had in release 0.3.0.
-const RELEASED_RESTORE_FIELDS: usize = 4;
 const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize, schemars::JsonSchema)] #[serde(default)]";
 
 /// Returns the `rest::fields` module that encodes `field` in JSON and the type that has its schema, or `None` if
@@ -67,13 +62,7 @@ fn compile_native() -> Result<(), Box<dyn Error>> {
         "security",
         "partition",
     ];
-    let mut descriptors = parse("mareedb/v1", &names)?;
-    compile_full(descriptors.clone())?;
-    // Later fields would cost this type its `Copy`, so only `v1::full` has them.
-    let messages = descriptors.file.iter_mut().flat_map(|file| &mut file.message_type);
-    for message in messages.filter(|message| message.name() == "RestoreResponse") {
-        message.field.truncate(RELEASED_RESTORE_FIELDS);
-    }
+    let descriptors = parse("mareedb/v1", &names)?;
     let mut builder = tonic_prost_build::configure().bytes(".").skip_debug([".mareedb.v1.UserChange"]);
     for file in &descriptors.file {
         if !DOCUMENTS.contains(&file.name()) {
@@ -94,7 +83,7 @@ fn compile_native() -> Result<(), Box<dyn Error>> {
             }
         }
     }
-    // Older releases reject these fields, so they are sent only when they are used.
+    // The JSON of a cluster that does not use the etcd API has none of these fields.
     for field in [".mareedb.v1.Rights.etcd_read", ".mareedb.v1.Rights.etcd_write", ".mareedb.v1.Rights.etcd_ranges"] {
         builder = builder.field_attribute(field, r#"#[serde(skip_serializing_if = "Vec::is_empty")]"#);
     }
@@ -102,42 +91,21 @@ fn compile_native() -> Result<(), Box<dyn Error>> {
         builder.field_attribute(".mareedb.v1.Policy.etcd", r#"#[serde(skip_serializing_if = "Option::is_none")]"#);
     // Over REST, the timeout is a query parameter.
     builder = builder.field_attribute(".mareedb.v1.AuthChange.timeout_ms", "#[schemars(skip)]");
-    // prost omits these traits if a message has a list of messages. These types had them in a release.
-    let hashable = ["Reason", "Daemon", "BackupMoment", "ReadBackupRequest"].map(|message| (message, "Eq, Hash"));
-    for (message, traits) in hashable.into_iter().chain([("Security", "Eq"), ("BftStatus", "Eq")]) {
-        builder = builder.type_attribute(format!(".mareedb.v1.{message}"), format!("#[derive({traits})]"));
-    }
-    builder.compile_fds(descriptors)?;
-    Ok(())
-}
-
-/// Generates `v1::full`: the whole `RestoreResponse` and its service, which take all other types from `v1`.
-fn compile_full(mut descriptors: FileDescriptorSet) -> Result<(), Box<dyn Error>> {
-    let out = PathBuf::from(std::env::var("OUT_DIR")?).join("full");
-    std::fs::create_dir_all(&out)?;
-    let mut builder = tonic_prost_build::configure().bytes(".").out_dir(out);
-    for file in &mut descriptors.file {
-        file.service.retain(|service| service.name() == "Backups");
-        let names = file.message_type.iter().map(|it| it.name()).chain(file.enum_type.iter().map(|it| it.name()));
-        for name in names.filter(|name| *name != "RestoreResponse") {
-            builder = builder.extern_path(format!(".mareedb.v1.{name}"), format!("crate::v1::{name}"));
-        }
+    // Documents in `rest` that are `Eq` contain these messages. prost omits `Eq` if a message has a list of messages.
+    for message in ["Reason", "Security", "BftStatus"] {
+        builder = builder.type_attribute(format!(".mareedb.v1.{message}"), "#[derive(Eq)]");
     }
     builder.compile_fds(descriptors)?;
     Ok(())
 }
 
 fn compile_etcd() -> Result<(), Box<dyn Error>> {
-    let mut descriptors = parse("etcd", &["kv", "watch", "lease", "cluster", "auth", "lock", "election"])?;
-    // A new method would break programs that implement the server trait of release 0.3.0.
-    let is_added = |name: &str| name != "MemberList" && ADDED_ETCD_METHODS.iter().any(|start| name.starts_with(start));
-    for service in descriptors.file.iter_mut().flat_map(|file| &mut file.service) {
-        service.method.retain(|method| !is_added(method.name()));
-    }
+    let descriptors = parse("etcd", &["kv", "watch", "lease", "cluster", "auth", "lock", "election"])?;
     let with_secrets =
         ["AuthenticateRequest", "AuthenticateResponse", "AuthUserAddRequest", "AuthUserChangePasswordRequest"]
             .map(|name| format!(".etcdserverpb.{name}"));
-    tonic_prost_build::configure().bytes(".").skip_debug(with_secrets).compile_fds(descriptors)?;
+    // gatewayd serves these calls without tonic.
+    tonic_prost_build::configure().build_server(false).bytes(".").skip_debug(with_secrets).compile_fds(descriptors)?;
     Ok(())
 }
 

@@ -38,7 +38,7 @@ pub enum ErrorCode {
     Unauthenticated,
     /// The user does not have the required permission. The request was not executed.
     PermissionDenied,
-    /// The request spans too many partitions, or several before the upgrade is finalized. It was not executed.
+    /// The request spans too many partitions. It was not executed.
     TxnSpansPartitions,
 }
 
@@ -171,10 +171,7 @@ impl ErrorCode {
             ErrorCode::IdempotencyKeyReused => "Use a new idempotency key for a new request.",
             ErrorCode::Overloaded => "The request was not executed. Retry after a short delay.",
             ErrorCode::QuotaExceeded => "Delete keys, or raise storage.quota_bytes.",
-            ErrorCode::TxnSpansPartitions => {
-                "Divide a transaction that spans more than 64 partitions. To span any boundary, first finish an \
-                 upgrade with maree-db-cli cluster finalize."
-            }
+            ErrorCode::TxnSpansPartitions => "Divide a transaction that spans more than 64 partitions.",
             ErrorCode::Forbidden => "Add the site to server.origins if its pages are meant to use this database.",
             ErrorCode::Unsupported => "This version does not support the request. See docs/limitations.md.",
             ErrorCode::NoQuorum => {

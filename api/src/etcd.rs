@@ -1,5 +1,5 @@
-//! Messages, clients and servers of etcd's v3 API. The names of its four protobuf packages are distinct, so this module
-//! exports them side by side.
+//! Messages and clients of etcd's v3 API. The names of its four protobuf packages are distinct, so this module exports
+//! them side by side.
 
 use std::fmt;
 

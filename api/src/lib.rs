@@ -4,8 +4,8 @@
 //! [`rest`] are derived from the messages in [`v1`], so the two interfaces stay consistent. [`etcd`] has the
 //! messages of the etcd-compatible API.
 //!
-//! Names can be added but are never renamed or removed. Decoders never panic on untrusted input. An error code has the
-//! same meaning over REST and gRPC.
+//! Names on the wire can be added but are never renamed or removed. Decoders never panic on untrusted input. An error
+//! code has the same meaning over REST and gRPC.
 //!
 //! Transport, routing and messages between daemons are outside the scope of this crate.
 
@@ -26,10 +26,9 @@ pub use error::ApiError;
 pub mod v1 {
     tonic::include_proto!("mareedb.v1");
 
-    /// The `Backups` service with all fields of its `RestoreResponse`. The type in the parent module has only those of
-    /// release 0.3.0, so that it remains `Copy`. Both are the same protobuf message.
+    /// A second path to the `Backups` service and its response, which docs/clients.md names.
     pub mod full {
-        include!(concat!(env!("OUT_DIR"), "/full/mareedb.v1.rs"));
+        pub use super::{RestoreResponse, backups_client, backups_server};
     }
 
     /// Encoded descriptors of the package, for gRPC reflection.

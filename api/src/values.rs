@@ -42,9 +42,6 @@ macro_rules! text_values {
 #[error("unknown value")]
 pub struct UnknownValue;
 
-/// The name of [`UnknownValue`] in release 0.1.0.
-pub use UnknownValue as UnknownWord;
-
 text_values! {
     /// The overall health of the cluster.
     Verdict {

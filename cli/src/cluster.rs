@@ -311,8 +311,7 @@ fn render(status: &v1::ClusterStatusResponse) -> String {
     out
 }
 
-/// Formats a reason and its remediation steps, with each command on its own line for easy copying. Nodes of earlier
-/// releases send no steps.
+/// Formats a reason and its remediation steps, with each command on its own line for easy copying.
 fn render_reason(reason: &v1::Reason) -> String {
     let mut out = format!("{}: {}\n", reason.code, reason.message);
     for step in &reason.steps {

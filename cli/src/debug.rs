@@ -193,11 +193,11 @@ impl Bundle {
             history(&five, days),
             tamperlock::get_status(&six),
         );
-        self.add("cluster/overview.json", supported_response(&overview));
+        self.add("cluster/overview.json", overview.as_ref().map_err(reason));
         self.add("cluster/tamperlock.json", chains.as_ref().map_err(reason));
         for (window, found) in WINDOWS.iter().zip([minutes, hour, hours, days]) {
             let name = format!("cluster/history-{window}.json");
-            self.add(&name, supported_response(&found));
+            self.add(&name, found.as_ref().map_err(reason));
         }
     }
 
@@ -323,15 +323,6 @@ impl Bundle {
 
 fn progress(item: &str) {
     output::to_stderr(&format!("collecting: {item}\n"));
-}
-
-/// Returns the response to a request that earlier releases do not support, or the reason why there is none.
-fn supported_response<T>(response: &Result<Option<T>, Failure>) -> Result<&T, String> {
-    match response {
-        Ok(Some(response)) => Ok(response),
-        Ok(None) => Err("not supported by the node's release".into()),
-        Err(failure) => Err(reason(failure)),
-    }
 }
 
 /// Reads the last hour of the systemd unit's journal.

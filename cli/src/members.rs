@@ -411,11 +411,9 @@ pub async fn undrain(connection: &Connection, name: String, format: Format) -> R
 /// Runs `cluster finalize`.
 pub async fn finalize(connection: &Connection, format: Format) -> Result<Exit, Failure> {
     // A node that is at its own highest format level reports success, even if other members run a later release.
-    // Release 0.2.0 always does so in BFT mode.
     let status = get_status(connection).await?;
     let responder = status.members.iter().find(|member| member.name == status.observed_by);
-    let is_behind = responder.is_some_and(|own| status.members.iter().any(|it| is_older(&own.version, &it.version)));
-    if is_behind || (status.bft.is_some() && crate::partition::is_unsupported(connection).await) {
+    if responder.is_some_and(|own| status.members.iter().any(|it| is_older(&own.version, &it.version))) {
         return Err(Failure::Local("this node still runs the previous release: upgrade all nodes first".into()));
     }
     let is_job = |job: &v1::Job| job.kind == JobKind::Finalize.as_str();

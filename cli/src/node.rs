@@ -39,9 +39,7 @@ fn security(status: &v1::Security) -> String {
     let mut lines = vec![format!("TLS: {}", status.tls_mode)];
     let expiries =
         |kind| status.needed_certificates.iter().filter(move |it| it.kind == kind).map(|it| it.expires_unix_ms);
-    if !status.certificate.is_empty() {
-        // Release 0.2.0 reports only the earliest expiry.
-        let until = expiries("node").next().unwrap_or(status.certificate_expires_unix_ms);
+    if let Some(until) = expiries("node").next() {
         lines[0] += &format!(", certificate {:.16} until {:.10}", status.certificate, time::show(until));
     }
     for (kind, name) in [

@@ -95,7 +95,6 @@ pub enum Command {
         lost: Vec<String>,
     },
     /// Explain why partitions cannot be merged, and what to do instead.
-    #[command(alias = "merge-back")]
     Merge {
         /// Partitions or keys.
         #[arg(hide = true)]
@@ -138,14 +137,9 @@ pub async fn list(connection: &Connection) -> Result<v1::PartitionList, Failure>
     Ok(connection.call(Repeat::Read, call).await?.into_inner())
 }
 
-/// Returns whether partitions use spread placement. Returns `false` for earlier releases, which cannot list partitions.
+/// Returns whether partitions use spread placement. Returns `false` if they cannot be listed.
 pub async fn is_spread(connection: &Connection) -> bool {
     list(connection).await.is_ok_and(|list| list.replication_factor.is_some())
-}
-
-/// Returns whether the node runs a release without partition support (0.2.0 or older).
-pub async fn is_unsupported(connection: &Connection) -> bool {
-    matches!(list(connection).await, Err(Failure::Api(error)) if error.code == mareedb_api::ErrorCode::Unsupported)
 }
 
 async fn split(connection: &Connection, keys: &[OsString], report: &mut String) -> Result<v1::PartitionList, Failure> {
@@ -250,11 +244,7 @@ pub async fn await_moved_from(connection: &Connection, name: &str) -> Result<(),
     const IDLE_POLLS_MAX: u32 = 10;
     let (mut progress, mut idle_polls) = (Progress::new(), 0);
     while idle_polls < IDLE_POLLS_MAX {
-        let list = match list(connection).await {
-            // A node of an earlier release has one partition.
-            Err(Failure::Api(error)) if error.code == mareedb_api::ErrorCode::Unsupported => break,
-            list => list?,
-        };
+        let list = list(connection).await?;
         let has_replica = |it: &&v1::PartitionStatus| it.voters.iter().chain(&it.leaving).any(|node| node == name);
         let left = groups(&list).filter(has_replica).count();
         if list.replication_factor.is_none() || left == 0 {

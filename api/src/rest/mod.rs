@@ -39,10 +39,3 @@ pub use text::{Encoding, TextError};
 pub use txn::{Compare, CompareOp, CompareTarget, GetOp, KeyOp, KeysOp, Op, PutOp, RangeOp, TakeOp, TxnBody, TxnError};
 pub use txn_response::{OpResult, TxnAnswer};
 pub use watch::{Change, ChangeKind, Changes, Versions};
-
-/// In release 0.1.0, `rest::Reason` and `v1::Reason` were two types.
-impl From<&Reason> for Reason {
-    fn from(reason: &Reason) -> Reason {
-        reason.clone()
-    }
-}

@@ -1,7 +1,7 @@
 //! The document of `GET /v1/node`.
 //!
-//! A new field in a released struct would break programs, so later fields are in the types whose names start with
-//! `Full`. The OpenAPI document describes those under the released names.
+//! docs/clients.md names both [`NodeStatus`] and [`FullNodeStatus`]. Nodes send the latter, and new fields go there.
+//! The OpenAPI document describes the types whose names start with `Full` without that prefix.
 
 use super::number::Decimal;
 use super::schema;
@@ -40,7 +40,7 @@ pub struct FullNodeStatus {
     pub groups: Vec<FullLocalReplica>,
     /// The node's disk.
     pub disk: Disk,
-    /// The node's security status; null for releases without security features.
+    /// The node's security status.
     #[serde(default)]
     pub security: Option<v1::Security>,
 }
@@ -50,10 +50,10 @@ pub struct FullNodeStatus {
 #[schemars(rename = "Daemon")]
 #[non_exhaustive]
 pub struct FullDaemon {
-    /// The fields that all releases send.
+    /// The fields that [`NodeStatus`] has too.
     #[serde(flatten)]
     pub base: Daemon,
-    /// The daemon's threads, sorted by name. Since 0.4.
+    /// The daemon's threads, sorted by name.
     #[serde(default)]
     pub threads: Vec<Thread>,
 }
@@ -73,10 +73,10 @@ pub struct Thread {
 #[schemars(rename = "LocalReplica")]
 #[non_exhaustive]
 pub struct FullLocalReplica {
-    /// The fields that all releases send.
+    /// The fields that [`NodeStatus`] has too.
     #[serde(flatten)]
     pub base: LocalReplica,
-    /// The storage shard that holds the replica. Since 0.4; earlier releases have only shard 0.
+    /// The storage shard that holds the replica.
     #[serde(default)]
     pub shard: u32,
 }
@@ -108,7 +108,7 @@ pub struct NodeStatus {
     pub groups: Vec<LocalReplica>,
     /// The node's disk.
     pub disk: Disk,
-    /// The node's security status; null for releases without security features.
+    /// The node's security status.
     #[serde(default)]
     pub security: Option<v1::Security>,
 }

@@ -1,11 +1,10 @@
-//! Checks compatibility with clients built from the protos of earlier releases. Every name, number and type of a
-//! release must be unchanged.
+//! Checks compatibility with clients built from the protos of the latest release. Each of its names, numbers and types
+//! must be unchanged.
 
-use mareedb_api::{FILE_DESCRIPTOR_SET, etcd, v1};
+use mareedb_api::{FILE_DESCRIPTOR_SET, etcd};
 use prost::Message;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 use std::collections::BTreeSet;
-use std::hash::{BuildHasher, RandomState};
 
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/system/upgrade");
 
@@ -70,27 +69,14 @@ fn released_definitions_are_unchanged() {
     // Concatenating encoded messages merges them.
     let new = FileDescriptorSet::decode(&*[FILE_DESCRIPTOR_SET, etcd::FILE_DESCRIPTOR_SET].concat());
     let new = signatures(&new.expect("the descriptors should be valid"));
-    let releases =
-        include_str!("../../../tests/releases.txt").lines().filter(|line| line.starts_with(char::is_numeric));
-    for release in releases.filter_map(|line| line.split(' ').next()) {
-        let root = format!("{RELEASED}/{release}/proto");
-        // Releases before 0.3.0 have no etcd folder.
-        let folders = ["mareedb/v1", "etcd"].into_iter().flat_map(|name| std::fs::read_dir(format!("{root}/{name}")));
-        let files = folders.flatten().map(|file| file.expect("the entry should be readable").path());
-        let old = signatures(&protox::compile(files, [&root]).expect("the released protos should compile"));
-        assert!(old.len() > 50, "{old:?}");
-        let missing: Vec<&String> = old.difference(&new).collect();
-        assert!(missing.is_empty(), "{release}: {missing:#?}");
-    }
-}
-
-/// prost derives these traits only for certain field types, so a new field can remove them.
-#[test]
-fn released_messages_keep_their_traits() {
-    let full = v1::full::RestoreResponse { records: 7, boundaries: vec!["m".into()], ..Default::default() };
-    let released = v1::RestoreResponse::decode(&*full.encode_to_vec()).expect("the response should be valid");
-    assert_eq!([released, released].map(|copy| copy.records), [7, 7]);
-    let request = v1::ReadBackupRequest { moment: Some(v1::BackupMoment::default()), ..Default::default() };
-    let hasher = RandomState::new();
-    assert_ne!(hasher.hash_one(request), hasher.hash_one(v1::ReadBackupRequest::default()));
+    let mut releases = include_str!("../../../tests/releases.txt").lines();
+    let latest = releases.rfind(|line| line.starts_with(char::is_numeric)).and_then(|line| line.split(' ').next());
+    let root = format!("{RELEASED}/{}/proto", latest.expect("there should be a release"));
+    let folders = ["mareedb/v1", "etcd"].map(|name| std::fs::read_dir(format!("{root}/{name}")));
+    let entries = folders.into_iter().flat_map(|folder| folder.expect("the release's protos should be recorded"));
+    let files = entries.map(|file| file.expect("the entry should be readable").path());
+    let old = signatures(&protox::compile(files, [&root]).expect("the released protos should compile"));
+    assert!(old.len() > 50, "{old:?}");
+    let missing: Vec<&String> = old.difference(&new).collect();
+    assert!(missing.is_empty(), "{missing:#?}");
 }

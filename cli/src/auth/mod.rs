@@ -100,10 +100,6 @@ pub async fn change(
     message: &str,
     format: Format,
 ) -> Result<Exit, Failure> {
-    // Release 0.2.0 would ignore the fields that it does not know, and report success.
-    if grants_etcd_keys(&change) && crate::partition::is_unsupported(connection).await {
-        return Err(Failure::Local("this node's release has no etcd permissions: finish the upgrade first".into()));
-    }
     let call = connection.call(Repeat::Never, async |channel, timeout_ms| {
         Connection::auth(channel).change(v1::AuthChange { timeout_ms, ..change.clone() }).await
     });
@@ -133,17 +129,6 @@ pub async fn change(
             output::line(&changed.token)
         }
     }
-}
-
-fn grants_etcd_keys(change: &v1::AuthChange) -> bool {
-    let users = change.add_user.iter().chain(&change.change_user).flat_map(|user| &user.grant);
-    let roles = change.add_role.iter().chain(&change.change_role).flat_map(|role| &role.grant);
-    let imported = change.import.iter().flat_map(|policy| {
-        let users = policy.users.iter().flat_map(|user| &user.rights);
-        users.chain(policy.roles.iter().flat_map(|role| &role.rights)).chain(&policy.anonymous)
-    });
-    let mut grants = users.chain(roles).chain(imported).chain(&change.close);
-    grants.any(|grant| !grant.etcd_read.is_empty() || !grant.etcd_write.is_empty())
 }
 
 fn show<T: serde::Serialize>(document: &T, render: impl FnOnce(&T) -> String, format: Format) -> Result<Exit, Failure> {

@@ -15,11 +15,11 @@ const EVENT_WINDOW: &str = "1h";
 /// The state of the cluster at one point in time.
 #[derive(Default)]
 pub struct Sample {
-    /// The cluster status, which every release provides.
+    /// The cluster status.
     pub status: v1::ClusterStatusResponse,
     /// Writes per second since the previous sample. The caller fills this in.
     pub rate: Option<super::table::Rates>,
-    /// The verdict and per-node details, or `None` if the queried node does not provide them.
+    /// The verdict and per-node details, or `None` if the request for them has failed.
     pub overview: Option<v1::Overview>,
     /// History of the last few minutes, for the charts.
     pub recent: Option<v1::History>,
@@ -34,13 +34,13 @@ pub struct Sample {
 pub async fn sample(connection: &Connection, view: View) -> Result<Sample, Failure> {
     let mut sample = Sample {
         status: get_status(connection).await?,
-        overview: overview(connection).await.unwrap_or_default(),
+        overview: overview(connection).await.ok(),
         ..Sample::default()
     };
     if sample.overview.is_some() {
-        sample.recent = history(connection, CHART_WINDOW).await.unwrap_or_default();
+        sample.recent = history(connection, CHART_WINDOW).await.ok();
         if view.needs_hour_history() {
-            sample.hour = history(connection, EVENT_WINDOW).await.unwrap_or_default();
+            sample.hour = history(connection, EVENT_WINDOW).await.ok();
         }
     }
     Ok(sample)

@@ -324,7 +324,7 @@ fn node_without_an_overview_shows_only_status_reasons() {
     assert!(lines[7].contains("node3"), "{lines:#?}");
     assert_eq!(lines[9], " ▲ node3 was not heard of for 5 min");
     let lines = render((80, 24), &sample, &controls("2"), true).lines;
-    assert_eq!(lines[0], " Not available: node1 runs release 0.1, or you need the monitor privilege.");
+    assert_eq!(lines[0], " Not available: the node sent no overview. You may need the monitor privilege.");
 }
 
 #[test]

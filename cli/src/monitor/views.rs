@@ -95,10 +95,7 @@ pub fn page(sample: &Sample, controls: &Controls) -> Page {
         (View::Slow, _, Some(hour)) => slow(hour),
         (View::Leaders, _, Some(hour)) => leaders(hour),
         (_, None, _) => Page {
-            text: format!(
-                "Not available: {} runs release 0.1, or you need the monitor privilege.",
-                sample.status.observed_by
-            ),
+            text: "Not available: the node sent no overview. You may need the monitor privilege.".into(),
             rows: Vec::new(),
         },
         _ => Page { text: "Data for the last hour is not available yet.".into(), rows: Vec::new() },

@@ -105,8 +105,8 @@ impl Export {
             let page = client.next_page(&mut request).await;
             let mut page = page.map_err(|error| failure(error, keys))?;
             for item in &mut page.items {
-                // Release 0.3.0 reports a lease's expiry time only in the first partition, and that time can pass while
-                // the cluster is stopped.
+                // The node may have found no expiry time for the lease, and that time can pass while the cluster is
+                // stopped.
                 if item.lease != 0 && item.expires_unix_ms <= crate::now_ms() {
                     let expiries = match &mut expiries {
                         Some(expiries) => expiries,

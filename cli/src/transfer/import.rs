@@ -102,41 +102,6 @@ async fn probe(client: &Client, entry: &Entry) -> Result<(), mareedb_client::Err
     client.txn_by(request).await.map(drop)
 }
 
-/// The lower and the higher one of an entry's key and its `on_expiry` key, and the entry's line.
-type Span = (Bytes, Bytes, u64);
-
-/// Returns the line of an entry whose `on_expiry` writes to another partition, if the cluster rejects that, as it does
-/// before its upgrade is finalized. Listing the boundaries needs a privilege, so this probes the extent of the sorted
-/// spans, and halves those that cross a boundary.
-async fn find_crossing(client: &Client, spans: &[Span]) -> Result<Option<u64>, mareedb_client::Error> {
-    let mut pending = vec![spans];
-    while let Some(part) = pending.pop() {
-        let Some(((lowest, _, line), highest)) = part.first().zip(part.iter().map(|span| &span.1).max()) else {
-            continue;
-        };
-        let on_expiry = Some(v1::OnExpiry { key: highest.clone(), value: None });
-        let extent = Entry {
-            line: *line,
-            key: lowest.clone(),
-            value: Bytes::new(),
-            ttl_ms: None,
-            expires_unix_ms: None,
-            on_expiry,
-        };
-        match probe(client, &extent).await {
-            Err(error) if error.code() == Some(ErrorCode::TxnSpansPartitions) => {
-                if part.len() == 1 {
-                    return Ok(Some(*line));
-                }
-                let (lower, upper) = part.split_at(part.len() / 2);
-                pending.extend([upper, lower]);
-            }
-            result => result?,
-        }
-    }
-    Ok(None)
-}
-
 /// Returns whether an error was caused by the contents of the request.
 fn is_invalid_request(error: &mareedb_client::Error) -> bool {
     matches!(error.code(), Some(ErrorCode::BadRequest | ErrorCode::KeyTooLarge | ErrorCode::ValueTooLarge))
@@ -246,7 +211,7 @@ async fn write(
     batch_limit: &Cell<usize>,
     tally: &mut Tally,
 ) -> Result<(), Failure> {
-    // The batch shrinks before a partition boundary and grows again after it.
+    // The batch shrinks while it spans too many partitions, and then grows again.
     let mut partition_limit = BATCH_PUTS;
     while !remaining.is_empty() {
         let (batch, rest) = remaining.split_at(remaining.len().min(batch_limit.get()).min(partition_limit));
@@ -354,9 +319,9 @@ impl Import {
         (self.format, self.encoding)
     }
 
-    /// Validates all entries. Returns their count, the longest ones, and the sorted spans of their `on_expiry` puts.
-    fn check(&self, input: &File) -> Result<(u64, Longest, Vec<Span>), (u64, String)> {
-        let (mut total, mut longest, mut spans) = (0, Longest::default(), Vec::<Span>::new());
+    /// Validates all entries. Returns their count and the longest ones.
+    fn check(&self, input: &File) -> Result<(u64, Longest), (u64, String)> {
+        let (mut total, mut longest) = (0, Longest::default());
         let lengths = |entry: &Entry| {
             [entry.key.len(), entry.value.len(), entry.on_expiry.as_ref().map_or(0, prost::Message::encoded_len)]
         };
@@ -367,14 +332,9 @@ impl Import {
                     *known = Some(entry.clone());
                 }
             }
-            if let Some(put) = entry.on_expiry.as_ref().filter(|put| put.key != entry.key) {
-                let (lower, higher) = if put.key < entry.key { (&put.key, &entry.key) } else { (&entry.key, &put.key) };
-                spans.push((lower.clone(), higher.clone(), entry.line));
-            }
             total += 1;
         }
-        spans.sort_unstable();
-        Ok((total, longest, spans))
+        Ok((total, longest))
     }
 
     /// Returns whether the node treats this import as a restore, which needs a privilege instead of access to keys.
@@ -439,7 +399,7 @@ impl Import {
             |(line, reason), remedy| Failure::Local(format!("{}: {reason}\n       {remedy}", location(line)));
         let validation_error =
             |error| input_error(error, "Nothing was imported. Fix the input and run the command again.");
-        let (total, longest, spans) = self.check(&input).map_err(validation_error)?;
+        let (total, longest) = self.check(&input).map_err(validation_error)?;
         if total == 0 {
             output::to_stderr(&format!("note: {} is empty: it has no keys\n", name.display()));
         }
@@ -462,16 +422,9 @@ impl Import {
                     let key = readable(&entry.key[..entry.key.len().min(100)]);
                     return Err(validation_error((entry.line, format!("the key '{key}': {error}"))));
                 }
-                // The next check reports it.
-                Err(error) if error.code() == Some(ErrorCode::TxnSpansPartitions) => {}
                 result => result.map_err(Failure::rerunnable)?,
             }
         }
-        if let Some(line) = Box::pin(find_crossing(client, &spans)).await.map_err(Failure::rerunnable)? {
-            let reason = "on_expiry must write to the same partition as the key until the upgrade is finalized";
-            return Err(validation_error((line, reason.into())));
-        }
-        drop(spans);
         let done = Tally { line: 1, ..Tally::default() };
         let mut writer = BatchWriter { client, total, done, progress: Progress::new() };
         if !self.dry_run

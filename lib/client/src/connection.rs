@@ -10,7 +10,6 @@ use mareedb_api::ErrorCode;
 use mareedb_api::v1::auth_client::AuthClient;
 use mareedb_api::v1::backups_client::BackupsClient;
 use mareedb_api::v1::cluster_client::ClusterClient;
-use mareedb_api::v1::full;
 use mareedb_api::v1::kv_client::KvClient;
 use mareedb_api::v1::leases_client::LeasesClient;
 use mareedb_api::v1::locks_client::LocksClient;
@@ -340,11 +339,6 @@ impl Connection {
         BackupsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
-    /// Works like [`Connection::backups`], but returns all fields of the response to a restore.
-    pub fn full_backups(channel: Channel) -> full::backups_client::BackupsClient<Channel> {
-        full::backups_client::BackupsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
-    }
-
     /// Creates a gRPC client for cluster status and leadership.
     pub fn cluster(channel: Channel) -> ClusterClient<Channel> {
         ClusterClient::new(channel)
@@ -398,7 +392,7 @@ fn node_timeout_ms(until: Instant) -> u64 {
     millis(span - (span / 10).min(RESPONSE_MARGIN_MAX)).max(1)
 }
 
-/// Extracts the node's limit from an error that rejects `timeout_ms`. All releases use the same wording.
+/// Extracts the node's limit from an error that rejects `timeout_ms`.
 fn timeout_limit(status: &tonic::Status, timeout_ms: u64) -> Option<u64> {
     let error = mareedb_api::ApiError::from_status(status).filter(|error| error.code == ErrorCode::BadRequest)?;
     let limit = error.message.strip_prefix(&format!("timeout_ms is {timeout_ms}, at most "))?.parse().ok()?;

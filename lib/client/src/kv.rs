@@ -220,8 +220,6 @@ impl Client {
 }
 
 /// Advances `request` past `last`, the final item of a page read at `revision`.
-///
-/// In ascending key order, the resulting request is also compatible with nodes of the first release.
 pub fn continue_after(request: &mut v1::RangeRequest, revision: u64, last: Option<&v1::Item>) {
     use mareedb_api::keys::{after_prefix, next_key};
     (request.revision, request.at_unix_ms) = (revision, 0);

@@ -41,8 +41,6 @@ pub use kv::{List, Put, RangeRead, continue_after};
 pub use lease::Lease;
 pub use lock::Lock;
 pub use mareedb_api::{ApiError, ErrorCode, time, v1};
-#[allow(deprecated, reason = "it is part of release 0.2.0")]
-pub use security::read_bundle;
 pub use security::{Channel, Io, Security, TLS_FAILS, TlsFailure, read_pem_file};
 pub use txn::{Txn, compare};
 pub use watch::{Event, Watch};

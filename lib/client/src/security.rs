@@ -106,15 +106,6 @@ pub fn read_pem_file(path: &Path) -> Result<(PemFile, Vec<u8>), Error> {
     Ok((pem_file, bytes))
 }
 
-/// The name of [`read_pem_file`] in release 0.2.0.
-///
-/// # Errors
-/// See [`read_pem_file`].
-#[deprecated(note = "use `read_pem_file`")]
-pub fn read_bundle(path: &Path) -> Result<(PemFile, Vec<u8>), Error> {
-    read_pem_file(path)
-}
-
 fn tls_config(credentials: &Credentials) -> Result<ClientConfig, Error> {
     let read = |path: &Option<PathBuf>| path.as_deref().map(|path| Ok::<_, Error>(read_pem_file(path)?.0)).transpose();
     let (ca, identity) = (read(&credentials.ca)?, read(&credentials.cert)?);

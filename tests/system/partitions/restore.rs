@@ -34,7 +34,7 @@ async fn send_step(node: &Node, request: v1::RestoreRequest) -> Result<(), Strin
     let client = client_at(node);
     let call = |channel, _| {
         let request = request.clone();
-        async move { Connection::full_backups(channel).restore(request).await }
+        async move { Connection::backups(channel).restore(request).await }
     };
     poll_until(async || match client.connection().call(Repeat::Harmless, call).await {
         Ok(response) if response.get_ref().pending > 0 => Err(format!("{response:?}")),

@@ -3,6 +3,7 @@
 
 use super::Source;
 use crate::output::{self, readable};
+use mareedb_api::etcd::auth_client::AuthClient;
 use mareedb_api::etcd::permission::Type;
 use mareedb_api::etcd::{self as pb, Permission};
 use mareedb_api::keys::after_prefix;
@@ -82,18 +83,16 @@ impl Accounts {
     }
 
     async fn list(&mut self, source: &Source) -> Result<(), Status> {
-        let all: pb::AuthRoleListResponse =
-            source.unary("/etcdserverpb.Auth/RoleList", pb::AuthRoleListRequest {}).await?;
-        for name in all.roles {
-            let request = pb::AuthRoleGetRequest { role: name.clone() };
-            let role: pb::AuthRoleGetResponse = source.unary("/etcdserverpb.Auth/RoleGet", request).await?;
+        let list = async |channel| AuthClient::new(channel).role_list(source.request(pb::AuthRoleListRequest {})).await;
+        for name in source.call(list).await?.roles {
+            let request = || source.request(pb::AuthRoleGetRequest { role: name.clone() });
+            let role = source.call(async |channel| AuthClient::new(channel).role_get(request()).await).await?;
             self.roles.push((name, role.perm));
         }
-        let all: pb::AuthUserListResponse =
-            source.unary("/etcdserverpb.Auth/UserList", pb::AuthUserListRequest {}).await?;
-        for name in all.users {
-            let request = pb::AuthUserGetRequest { name: name.clone() };
-            let user: pb::AuthUserGetResponse = source.unary("/etcdserverpb.Auth/UserGet", request).await?;
+        let list = async |channel| AuthClient::new(channel).user_list(source.request(pb::AuthUserListRequest {})).await;
+        for name in source.call(list).await?.users {
+            let request = || source.request(pb::AuthUserGetRequest { name: name.clone() });
+            let user = source.call(async |channel| AuthClient::new(channel).user_get(request()).await).await?;
             self.users.push((name, user.roles));
         }
         Ok(())

@@ -20,10 +20,8 @@ use std::collections::HashSet;
 use std::fmt::Display;
 use std::time::Duration;
 use tokio::time::timeout;
-use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
-use tonic_prost::ProstCodec;
 
 /// Initial number of keys per page. If a page is too large, it is requested again with half as many.
 const PAGE_KEYS: i64 = 2_000;
@@ -120,7 +118,8 @@ impl Source {
         Ok(())
     }
 
-    fn request<Q>(&self, message: Q) -> Request<Q> {
+    /// Adds the token to a message.
+    pub(super) fn request<Q>(&self, message: Q) -> Request<Q> {
         let mut request = Request::new(message);
         if let Some(token) = self.token.borrow().clone() {
             request.metadata_mut().insert("token", token);
@@ -129,7 +128,10 @@ impl Source {
     }
 
     /// Makes a call, and repeats it after a new login if the token has expired.
-    async fn call<A>(&self, send: impl AsyncFn(Channel) -> Result<Response<A>, Status>) -> Result<A, Status> {
+    pub(super) async fn call<A>(
+        &self,
+        send: impl AsyncFn(Channel) -> Result<Response<A>, Status>,
+    ) -> Result<A, Status> {
         let response = match send(self.channel.clone()).await {
             Err(status)
                 if status.code() == Code::Unauthenticated || status.message().ends_with("auth store is old") =>
@@ -146,22 +148,6 @@ impl Source {
         self.call(async |channel| {
             let mut client = KvClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
             client.range(self.request(range.clone())).await
-        })
-        .await
-    }
-
-    /// Calls a method that has no generated client.
-    pub(super) async fn unary<Q, A>(&self, path: &'static str, message: Q) -> Result<A, Status>
-    where
-        Q: Message + Clone + 'static,
-        A: Message + Default + 'static,
-    {
-        self.call(async |channel| {
-            let mut client = tonic::client::Grpc::new(channel);
-            client.ready().await.map_err(|error| Status::from_error(Box::new(error)))?;
-            client
-                .unary(self.request(message.clone()), PathAndQuery::from_static(path), ProstCodec::<Q, A>::default())
-                .await
         })
         .await
     }

@@ -263,7 +263,7 @@ impl Cluster for Fake {
 
     async fn overview(&self, _request: Request<v1::OverviewRequest>) -> RpcResult<v1::Overview> {
         if self.mode != Mode::Normal {
-            return Err(Status::unimplemented("simulating an earlier release"));
+            return unimplemented_rpc();
         }
         Ok(Response::new(v1::Overview {
             level: "warn".into(),

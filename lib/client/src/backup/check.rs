@@ -3,7 +3,7 @@
 use super::file::is_etcd;
 use super::upload::Upload;
 use super::{Counts, FileError, Reader, Users, open};
-use crate::{Client, Error, ErrorCode, v1};
+use crate::{Client, Error, v1};
 use bytes::Bytes;
 use prost::Message;
 use std::io::Read;
@@ -103,8 +103,7 @@ fn measure(
 impl Client {
     /// Checks that a backup fits the cluster's limits and quota, without changing anything.
     ///
-    /// Returns whether a restore would skip the backup's users because the cluster has its own. Nodes of release 0.2.0
-    /// check only the limits.
+    /// Returns whether a restore would skip the backup's users because the cluster has its own.
     ///
     /// # Errors
     /// Returns an [`Error`] if the cluster would reject the backup or the request fails.
@@ -115,21 +114,13 @@ impl Client {
             upload.replaces = backup.replaces;
             upload
         };
-        let check_native =
-            async |policy, largest: &[v1::BackupRecord]| match upload(Target::Native).check(policy, largest).await {
-                Err(error) if error.code() == Some(ErrorCode::BadRequest) => Ok(false),
-                response => response.map(|response| response.keeps_own_users),
-            };
         if backup.moment.etcd.is_some() {
-            upload(Target::Etcd).check_etcd(&[]).await?;
+            upload(Target::Etcd).check(Bytes::new(), &[]).await?;
         }
         for (_, record) in backup.largest.iter().flatten() {
-            if is_etcd(record) {
-                upload(Target::Etcd).check_etcd(std::slice::from_ref(record)).await?;
-            } else {
-                check_native(Bytes::new(), std::slice::from_ref(record)).await?;
-            }
+            let target = if is_etcd(record) { Target::Etcd } else { Target::Native };
+            upload(target).check(Bytes::new(), std::slice::from_ref(record)).await?;
         }
-        check_native(policy, &[]).await
+        Ok(upload(Target::Native).check(policy, &[]).await?.keeps_own_users)
     }
 }

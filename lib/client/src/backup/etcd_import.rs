@@ -50,7 +50,7 @@ impl Client {
         let mut upload = Upload::without_backup(&self.connection, Target::EtcdImport, revision)?;
         let is_dry_run = options.dry_run;
         upload.replaces = options.replace;
-        upload.check_etcd(&[]).await?;
+        upload.check(Bytes::new(), &[]).await?;
         if !is_dry_run {
             upload.begin(Bytes::new()).await?;
         }
@@ -88,7 +88,7 @@ impl EtcdImport<'_> {
         let Some(v1::backup_record::Record::EtcdItem(item)) = &record.record else { return Ok(()) };
         let longest = (self.longest.0.max(item.key.len()), self.longest.1.max(item.value.len()));
         if std::mem::replace(&mut self.longest, longest) != longest {
-            self.upload.check_etcd(&[record]).await?;
+            self.upload.check(Bytes::new(), &[record]).await?;
         }
         Ok(())
     }
@@ -121,7 +121,7 @@ impl EtcdImport<'_> {
         let etcd = self.upload.moment.etcd.get_or_insert_default();
         *etcd = v1::EtcdMoment { revision: revision.max(etcd.revision), data_bytes: self.counts.etcd_data_bytes };
         if self.is_dry_run {
-            return self.upload.check_etcd(&[]).await.map(|()| revision);
+            return self.upload.check(Bytes::new(), &[]).await.map(|_| revision);
         }
         self.flush().await?;
         self.upload.finish_after(last_keys).await

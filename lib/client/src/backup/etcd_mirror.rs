@@ -36,14 +36,12 @@ impl Client {
     }
 
     /// Starts an empty mirror, in place of an unfinished import if there is one. With `replace`, it also deletes the
-    /// keys, leases and history that the etcd key space has. `id` must differ from that of earlier mirrors. This needs
-    /// format level 5.
+    /// keys, leases and history that the etcd key space has. `id` must differ from that of earlier mirrors.
     ///
     /// # Errors
     /// Returns an [`Error`] if the etcd key space is in use and may not be replaced, or if a request fails.
     pub async fn mirror_etcd(&self, id: u128, replace: bool) -> Result<EtcdMirror<'_>, Error> {
         let mut upload = self.mirror_upload(id);
-        upload.describe().await?;
         upload.replaces = replace;
         upload.begin(Bytes::new()).await?;
         // The dry run of a replacement would not report the progress.

@@ -65,7 +65,7 @@ pub struct RestoreOptions {
     /// Accepts a backup that [`is_partial`].
     pub partial: bool,
     /// Deletes the contents of each key space that the backup has. Such a restore is never resumed, and keeps the
-    /// cluster's partitions. Check with [`Client::key_space_contents`] that the cluster supports it.
+    /// cluster's partitions. [`Client::key_space_contents`] tells what it would delete.
     pub replace: bool,
 }
 
@@ -339,7 +339,7 @@ impl Client {
         let (mut native, mut etcd) = (upload(Target::Native), reader.moment.etcd.map(|_| upload(Target::Etcd)));
         // The native key space starts first and finishes last, so its state is that of the whole restore.
         if let Some(etcd) = &etcd {
-            etcd.check_etcd(&[]).await?;
+            etcd.check(Bytes::new(), &[]).await?;
         }
         let policy = if users == Users::Restore { reader.moment.policy.clone() } else { Bytes::new() };
         let initial = native.begin(policy).await?;

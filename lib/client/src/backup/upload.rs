@@ -33,7 +33,7 @@ struct Step {
     /// The number of its first record.
     first: u64,
     records: Vec<v1::BackupRecord>,
-    response: JoinHandle<Result<v1::full::RestoreResponse, Error>>,
+    response: JoinHandle<Result<v1::RestoreResponse, Error>>,
 }
 
 impl Drop for Step {
@@ -109,7 +109,7 @@ impl<'a> Upload<'a> {
         first: u64,
         records: Vec<v1::BackupRecord>,
         last: bool,
-    ) -> Result<v1::full::RestoreResponse, Error> {
+    ) -> Result<v1::RestoreResponse, Error> {
         self.execute(policy, v1::RestoreRequest { first, records, last, ..Default::default() }).await
     }
 
@@ -123,11 +123,11 @@ impl<'a> Upload<'a> {
     }
 
     /// Completes a request, and repeats it until it is done.
-    async fn execute(&self, policy: Bytes, request: v1::RestoreRequest) -> Result<v1::full::RestoreResponse, Error> {
+    async fn execute(&self, policy: Bytes, request: v1::RestoreRequest) -> Result<v1::RestoreResponse, Error> {
         let request = self.complete(policy, request);
         let (mut pending, mut since) = (0, Instant::now());
         while since.elapsed() < PENDING_TIMEOUT {
-            let response = call!(self.connection, Repeat::Harmless, full_backups.restore(request)).await?;
+            let response = call!(self.connection, Repeat::Harmless, backups.restore(request)).await?;
             if response.deleting {
                 since = Instant::now();
                 continue;
@@ -144,49 +144,31 @@ impl<'a> Upload<'a> {
         Err(error.with_remedy("Check maree-db-cli partition list, and run the restore again.").into())
     }
 
-    /// Requests a dry run. Release 0.2.0 rejects its empty record with BAD_REQUEST before it writes anything.
+    /// Requests a dry run, which checks whether the cluster would accept the policy and the records.
     pub(super) async fn check(
         &self,
         policy: Bytes,
         records: &[v1::BackupRecord],
-    ) -> Result<v1::full::RestoreResponse, Error> {
-        let records = records.iter().cloned().chain([v1::BackupRecord::default()]).collect();
-        self.step(policy, mareedb_api::RESTORE_CHECK, records, false).await
+    ) -> Result<v1::RestoreResponse, Error> {
+        self.step(policy, mareedb_api::RESTORE_CHECK, records.to_vec(), false).await
     }
 
-    /// Requests a dry run for the etcd key space. It must precede the first step, which release 0.2.0 would apply to
-    /// the native key space.
-    pub(super) async fn check_etcd(&self, records: &[v1::BackupRecord]) -> Result<(), Error> {
-        match self.check(Bytes::new(), records).await {
-            Err(error) if error.code() == Some(ErrorCode::BadRequest) => Err(precondition_failed(
-                &format!("the cluster does not accept the etcd data, and nothing was changed ({error})"),
-                "Check that all nodes run a release that has the etcd API.",
-            )),
-            response => response.map(drop),
-        }
-    }
-
-    /// Returns what the key space contains. Earlier releases treat the request as a dry run.
+    /// Returns what the key space contains.
     pub(super) async fn describe(&self) -> Result<v1::KeySpaceContents, Error> {
-        let (first, records) = (mareedb_api::RESTORE_CHECK, vec![v1::BackupRecord::default()]);
-        let request = v1::RestoreRequest { first, records, describe: true, ..Default::default() };
-        self.execute(Bytes::new(), request).await?.contents.ok_or_else(|| {
-            precondition_failed(
-                "the cluster's release can neither replace data nor follow etcd; nothing was changed",
-                "Upgrade all nodes, and run maree-db-cli cluster finalize.",
-            )
-        })
+        let request = v1::RestoreRequest { first: mareedb_api::RESTORE_CHECK, describe: true, ..Default::default() };
+        let contents = self.execute(Bytes::new(), request).await?.contents;
+        contents.ok_or_else(|| Error::Other("the node did not describe the key space".into()))
     }
 
     /// Starts or resumes the restore. ACCESS-4: the policy is sent with this step.
-    pub(super) async fn begin(&mut self, policy: Bytes) -> Result<v1::full::RestoreResponse, Error> {
+    pub(super) async fn begin(&mut self, policy: Bytes) -> Result<v1::RestoreResponse, Error> {
         let response = self.step(policy, 0, Vec::new(), false).await?;
         self.restored = response.records;
         Ok(response)
     }
 
     /// Continues an import after the updates that the cluster has, without starting one. Returns its progress.
-    pub(super) async fn rejoin(&mut self) -> Result<v1::full::RestoreResponse, Error> {
+    pub(super) async fn rejoin(&mut self) -> Result<v1::RestoreResponse, Error> {
         let response = self.check(Bytes::new(), &[]).await?;
         (self.restored, self.offered) = (response.records, response.records);
         Ok(response)
@@ -206,8 +188,7 @@ impl<'a> Upload<'a> {
         }
         let request = v1::RestoreRequest { first, records: records.clone(), ..Default::default() };
         let (request, connection) = (self.complete(Bytes::new(), request), self.connection.clone());
-        let response =
-            tokio::spawn(async move { call!(connection, Repeat::Harmless, full_backups.restore(request)).await });
+        let response = tokio::spawn(async move { call!(connection, Repeat::Harmless, backups.restore(request)).await });
         self.in_flight.push_back(Step { first, records, response });
         self.settle(steps_max - 1).await
     }
@@ -257,7 +238,7 @@ impl<'a> Upload<'a> {
     }
 
     /// Records the success of a step whose records end before number `end`.
-    fn on_restored(&mut self, end: u64, response: &v1::full::RestoreResponse) {
+    fn on_restored(&mut self, end: u64, response: &v1::RestoreResponse) {
         self.restored = self.restored.max(end).max(response.records);
         self.steps_max.get_or_insert((response.steps_max as usize).clamp(1, STEPS_MAX));
     }

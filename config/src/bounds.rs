@@ -6,9 +6,9 @@
 
 use crate::Ipc;
 
-/// Maximum length of a native key, and of an etcd key below format level 5.
+/// Maximum length of a native key, and of an etcd key in a log entry below format level 5.
 pub const KEY_BYTES_MAX: usize = 32_000;
-/// Maximum length of an etcd key from format level 5. It is the size of etcd's largest request.
+/// Maximum length of an etcd key. It is the size of etcd's largest request.
 pub const ETCD_KEY_BYTES_MAX: usize = 1536 << 10;
 /// Maximum value size.
 pub const VALUE_BYTES_MAX: usize = 8 << 20;
@@ -39,7 +39,7 @@ pub const BFT_VALIDATORS_MAX: usize = 64;
 pub const TTL_MS_MIN: u64 = 100;
 /// Maximum TTL, and maximum history retention for a prefix: ten years.
 pub const TTL_MS_MAX: u64 = 3_650 * 86_400_000;
-/// Maximum TTL of an etcd lease from format level 5, as in etcd.
+/// Maximum TTL of an etcd lease, as in etcd.
 pub const ETCD_TTL_MS_MAX: u64 = 9_000_000_000_000;
 /// Maximum combined size of the key and value that are written when a key expires. Every version and item of the
 /// expiring key carries a copy of them.

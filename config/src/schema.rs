@@ -51,20 +51,18 @@ pub struct Server {
     pub stop_limit_ms: u64,
     /// Time for which a stopping node keeps serving while `/readyz` returns 503, so that load balancers can redirect
     /// traffic. Set it to their health check interval multiplied by their failure threshold. Applies only if `/readyz`
-    /// was polled regularly in the last minute. Since 0.2.
+    /// was polled regularly in the last minute.
     pub drain_ms: u64,
     /// Origins that may call the REST API and the etcd API from a browser (CORS), such as `["https://app.example"]` or
-    /// `["*"]`. Other origins are rejected, except for [etcd calls with a token](etcd.md#browsers). Since 0.2.
+    /// `["*"]`. Other origins are rejected, except for [etcd calls with a token](etcd.md#browsers).
     pub origins: Vec<String>,
     /// Whether the list of slow requests shows keys (up to their last `/`) and the console shows partition boundaries.
-    /// Since 0.2.
     pub show_keys: bool,
-    /// Whether each daemon runs in a [sandbox](sandbox.md). Since 0.2.
+    /// Whether each daemon runs in a [sandbox](sandbox.md).
     pub sandbox: bool,
-    /// Additional files and directories that sandboxed daemons may read, for example for a preloaded library. Since
-    /// 0.2.
+    /// Additional files and directories that sandboxed daemons may read, for example for a preloaded library.
     pub sandbox_reads: Vec<String>,
-    /// Number of threads that serve clients. 0 selects it from the [available cores and limits](threads.md). Since 0.4.
+    /// Number of threads that serve clients. 0 selects it from the [available cores and limits](threads.md).
     pub gateway_workers: u32,
 }
 impl Default for Server {
@@ -104,28 +102,28 @@ pub struct Cluster {
     pub replication_factor: u32,
     /// Replica placement. With `"everywhere"`, every member holds every partition. With `"spread"`, each partition is
     /// held by `replication_factor` members. Like `split_bytes`, it takes effect once all members are configured with
-    /// the same value. See [partitions](partitions.md). Since 0.3.
+    /// the same value. See [partitions](partitions.md).
     pub placement: Placement,
     /// Total size of keys and values above which a partition is split in half. 0 disables automatic splits. After a
-    /// split, transactions whose keys span two partitions are slower. Since 0.3.
+    /// split, transactions whose keys span two partitions are slower.
     pub split_bytes: u64,
     /// Time for which a node may be offline before its replicas are recreated on other nodes. Applies only with
-    /// `placement = "spread"`. Since 0.3.
+    /// `placement = "spread"`.
     pub heal_after_ms: u64,
     /// The rack or data centre of this node. Voters are spread over [zones](partitions.md#zones). A node without one
-    /// counts as a zone of its own. Since 0.4.
+    /// counts as a zone of its own.
     pub zone: Option<String>,
     /// Whether the cluster tolerates Byzantine nodes. Requires at least 7 nodes, must be the same on all of them, and
-    /// cannot be changed once the cluster has formed. See [BFT mode](bft.md). Since 0.2.
+    /// cannot be changed once the cluster has formed. See [BFT mode](bft.md).
     pub bft_mode: bool,
     /// Whether nodes on the same network segment discover each other through multicast DNS, without `peers`. Use it
     /// only on trusted networks, because any host on the segment can become an initial member. See
-    /// [discovery](discovery.md). Since 0.2.
+    /// [discovery](discovery.md).
     pub auto_discover: bool,
     /// Name of the cluster. Nodes discover each other only if their cluster names match, so several clusters can share
-    /// a network segment. The console shows the name unless it is the default. Since 0.2.
+    /// a network segment. The console shows the name unless it is the default.
     pub name: String,
-    /// Interval between leader heartbeats. Heartbeat responses that take longer are ignored. 0 (since 0.2) means half
+    /// Interval between leader heartbeats. Heartbeat responses that take longer are ignored. 0 means half
     /// of `election_timeout_min_ms`.
     pub heartbeat_ms: u64,
     /// Minimum time without contact with a leader before a node starts an election.
@@ -187,7 +185,7 @@ pub struct Storage {
     /// See [threads](threads.md#storage-shards). Values above 1 require 0.4.
     pub shards: u32,
     /// The CPU to which each storage shard is pinned, for example `[2, 3]` for two shards. If the list is empty, no shard
-    /// is pinned. Since 0.4.
+    /// is pinned.
     pub shard_cores: Vec<u32>,
     /// Number of storage readers, which is raised to the number of gateway workers. Each reader serves all groups, and
     /// keeps serving short reads while up to three long reads are running.
@@ -218,18 +216,17 @@ pub struct Storage {
     pub quota_bytes: u64,
     /// Whether this node rejects requests for native keys until a [restore](backup.md#restore) has filled them, so that
     /// clients never see an empty store. It has no effect once the cluster has had such keys. Set it on all members.
-    /// Since 0.4.
     pub await_data: bool,
     /// Space that each group uses for its most recent TamperLock leaves, at 50 bytes per write. No new receipts can be
-    /// issued for older writes. At least 65,536. Since 0.2.
+    /// issued for older writes. At least 65,536.
     pub proofs_bytes: u64,
     /// Interval between TamperLock seals. Every node reads all its data to compute a seal. At least 1,000, or 0 to seal
-    /// only on request or when a new replica needs a seal. Since 0.2.
+    /// only on request or when a new replica needs a seal.
     pub seal_interval_ms: u64,
     /// Flush duration above which the disk is marked as stalled.
     pub stall_limit_ms: u64,
     /// I/O backend for log writes: `io_uring`, `threads` or `auto`. `auto` uses io_uring if the system allows it, and
-    /// threads otherwise. See [containers](containers.md#without-io_uring) for the performance impact. Since 0.2.
+    /// threads otherwise. See [containers](containers.md#without-io_uring) for the performance impact.
     pub io: StorageIo,
 }
 /// The configured I/O backend for log writes.
@@ -344,10 +341,10 @@ pub struct Limits {
     /// at least twice `timeout_ms_max`.
     pub session_ttl_ms: u64,
     /// Maximum number of watches on a node, including requests that wait for a lock. Further watches fail with
-    /// `OVERLOADED`. At most 1,048,576. [etcd watches](etcd.md#limits) may exceed it unless you lower it. Since 0.2.
+    /// `OVERLOADED`. At most 1,048,576. [etcd watches](etcd.md#limits) may exceed it unless you lower it.
     pub watches_max: u64,
     /// Memory of the node, from which the budgets for requests, responses and watches are derived. 0 means the limit of
-    /// its container, systemd unit or `ulimit -d`, or 1 GiB if there is none. Otherwise at least 67,108,864. Since 0.4.
+    /// its container, systemd unit or `ulimit -d`, or 1 GiB if there is none. Otherwise at least 67,108,864.
     pub memory_bytes: u64,
 }
 impl Default for Limits {
@@ -393,18 +390,18 @@ impl Default for Log {
 #[serde(default, deny_unknown_fields)]
 pub struct Tls {
     /// TLS mode: `off`, `permissive` (all ports accept TLS and plaintext connections) or `required` (only health
-    /// checks are served in plaintext). See [TLS](tls.md). Since 0.2.
+    /// checks are served in plaintext). See [TLS](tls.md).
     pub mode: TlsMode,
     /// PEM file that contains the node's private key, its certificate and the CA certificates. Changes to the file take
-    /// effect within two seconds. Since 0.2.
+    /// effect within two seconds.
     pub file: String,
-    /// PEM file with the node's private key, if that is not in `file`. Since 0.4.
+    /// PEM file with the node's private key, if that is not in `file`.
     pub key_file: Option<String>,
-    /// PEM file with the trusted CAs. If it is set, the CAs in `file` only complete the node's own chain. Since 0.4.
+    /// PEM file with the trusted CAs. If it is set, the CAs in `file` only complete the node's own chain.
     pub ca_file: Option<String>,
     /// PEM file with a separate key and certificate to present to clients, for example one issued by a CA that browsers
     /// trust. A client still gets the certificate in `file` if only that one is valid for the name that it requests, or
-    /// for the IP address that the CLI or the Rust client uses. Since 0.2.
+    /// for the IP address that the CLI or the Rust client uses.
     pub public_file: Option<String>,
 }
 
@@ -449,11 +446,11 @@ impl Default for Tls {
 #[serde(default, deny_unknown_fields)]
 pub struct Audit {
     /// Path of the [audit log](audit.md). If unset, events go to `/var/log/mareedb/audit.jsonl` under the systemd unit,
-    /// and to the node's regular log otherwise. Since 0.2.
+    /// and to the node's regular log otherwise.
     pub file: Option<String>,
-    /// Key prefixes whose reads and writes are also audited. Since 0.2.
+    /// Key prefixes whose reads and writes are also audited.
     pub prefixes: Vec<String>,
-    /// Whether to reject audited requests while `file` cannot be written. Since 0.2.
+    /// Whether to reject audited requests while `file` cannot be written.
     pub strict: bool,
 }
 
@@ -462,39 +459,38 @@ pub struct Audit {
 #[serde(default, deny_unknown_fields)]
 pub struct Etcd {
     /// Whether this node serves the [etcd v3 API](etcd.md). Its keys are separate from the native keys, and disabling
-    /// the API does not delete them. Not supported in BFT mode. Since 0.3.
+    /// the API does not delete them. Not supported in BFT mode.
     pub enabled: bool,
-    /// Port for etcd clients, which serves both gRPC and JSON. Since 0.3.
+    /// Port for etcd clients, which serves both gRPC and JSON.
     pub port: u16,
     /// URL under which the member list announces this node to etcd clients, such as `https://db1.example:2379`. If
     /// empty, it consists of the node's advertised address and `port`. A client that uses TLS always gets the scheme
-    /// `https`. Since 0.3.
+    /// `https`.
     pub advertise_url: String,
     /// Quota for the current etcd keys and values. Old versions do not count. When the data exceeds it, requests that
     /// would grow it are rejected. 0 disables the quota. Use the same value on all members that serve the API, because
-    /// the leader's value applies. Since 0.3.
+    /// the leader's value applies.
     pub quota_bytes: u64,
     /// Time for which old versions of etcd keys are retained. At least 1,000, or 0 to retain them until a client calls
     /// Compact. Kubernetes does so, but Patroni and CoreDNS do not. Like `quota_bytes`, it should be the same on all
-    /// members. Since 0.3.
+    /// members.
     pub history_ms: u64,
     /// Interval between progress notifications on an idle watch that has requested them. Between 100 and 3,600,000.
-    /// Since 0.3.
     pub progress_ms: u64,
     /// PEM file with the certificate and chain that this port presents instead of the node's own, such as etcd's
-    /// `server.crt`. Requires `tls.mode`. See [existing certificates](tls.md#keep-the-certificates-of-etcd). Since 0.4.
+    /// `server.crt`. Requires `tls.mode`. See [existing certificates](tls.md#keep-the-certificates-of-etcd).
     pub cert_file: Option<String>,
-    /// PEM file with the private key for `cert_file`, if that is not in the same file. Since 0.4.
+    /// PEM file with the private key for `cert_file`, if that is not in the same file.
     pub key_file: Option<String>,
     /// PEM file with further CAs for the clients of this port. Their certificates name a user by the common name, and
-    /// never a node. Requires `tls.mode`. Since 0.4.
+    /// never a node. Requires `tls.mode`.
     pub client_ca_file: Option<String>,
     /// Whether this node rejects etcd clients until an [import](move-from-etcd.md) or a restore has filled the etcd
     /// keys, so that they never see an empty store. It has no effect once there have been any such keys. Set it on all
-    /// members. Since 0.4.
+    /// members.
     pub await_data: bool,
     /// Origins that may call the etcd API [from a browser](etcd.md#browsers), in addition to `server.origins`. `["*"]`
-    /// allows all, as etcd does by default. Since 0.4.
+    /// allows all, as etcd does by default.
     pub origins: Vec<String>,
 }
 impl Default for Etcd {

@@ -84,7 +84,7 @@ fn counts_for(config: &Config, machine: Machine) -> ThreadCounts {
 ///
 /// # Errors
 /// Returns an error if the limit is too low for further workers or shards that the settings ask for. One of each is
-/// always attempted, as in earlier releases.
+/// always attempted.
 pub fn check_tasks(config: &Config) -> Result<(), StartFailure> {
     let needed = config.tasks_needed();
     if needed == TASKS_BASE {

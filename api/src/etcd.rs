@@ -25,10 +25,11 @@ mod packages {
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd.bin"));
 
 /// The etcd release that a node reports. Clients enable features by it: Kubernetes sends progress requests only to
-/// 3.5.13 and later, kubeadm rejects old patch releases, and Patroni accepts only digits and dots.
-pub const SERVER_VERSION: &str = "3.5.30";
-/// The cluster version that belongs to [`SERVER_VERSION`].
-pub const CLUSTER_VERSION: &str = "3.5.0";
+/// 3.5.13 and later, kubeadm rejects old patch releases, and Patroni accepts only digits and dots. With
+/// `RejectOldCluster`, etcd's Go client rejects a server that is more than one minor release older than itself.
+pub const SERVER_VERSION: &str = "3.7.5";
+/// The cluster version and the storage version that belong to [`SERVER_VERSION`].
+pub const CLUSTER_VERSION: &str = "3.7.0";
 
 /// SEC-13: The debug output omits the password.
 impl fmt::Debug for AuthenticateRequest {

@@ -95,7 +95,9 @@ impl EtcdApi {
         let is_local = query.has("serializable", "true");
         match probe {
             Probe::Version => {
-                json_response(StatusCode::OK, &json!({ "etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION }))
+                let versions =
+                    json!({ "etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION, "storage": CLUSTER_VERSION });
+                json_response(StatusCode::OK, &versions)
             }
             Probe::Health => {
                 let check = if is_local { Check::SerializableRead } else { Check::LinearizableRead };

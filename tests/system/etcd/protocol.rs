@@ -1,8 +1,8 @@
 //! Tests the transport of the etcd API: the JSON gateway, limits, and the lifetime of streams.
 
-use super::{EtcdClient, bytes, etcd_cluster};
+use super::{EtcdClient, bytes, etcd_cluster, serving_etcd};
 use crate::support::real_etcd::RealEtcd;
-use crate::support::{TIMEOUT, metric, poll_until};
+use crate::support::{TIMEOUT, metric, poll_until, test_cluster};
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 use futures::future::try_join_all;
@@ -147,7 +147,7 @@ async fn json_matches_etcd(ours: SocketAddr, theirs: SocketAddr) {
     ] {
         let (status, mut expected) = post(theirs, path, body).await;
         if status != 200 {
-            // Patroni reads this field. Debian's build of etcd 3.5 omits it.
+            // Patroni reads this field. etcd 3.7 and Debian's build of 3.5 omit it.
             expected["error"] = expected["message"].clone();
         }
         assert_eq!(post(ours, path, body).await, (status, expected), "{path} {body}");
@@ -164,7 +164,7 @@ async fn json_matches_etcd(ours: SocketAddr, theirs: SocketAddr) {
 async fn describes_itself(node: &Node) {
     let addr = node.etcd();
     for (path, expected) in [
-        ("/version", json!({"etcdserver": "3.5.30", "etcdcluster": "3.5.0"})),
+        ("/version", json!({"etcdserver": "3.7.5", "etcdcluster": "3.7.0", "storage": "3.7.0"})),
         ("/health?serializable=true", json!({"health": "true", "reason": ""})),
     ] {
         assert_eq!(http(addr, Method::GET, path, &[], "").await, (200, expected));
@@ -174,7 +174,9 @@ async fn describes_itself(node: &Node) {
     }
     let member = &post(addr, "/v3/cluster/member/list", "").await.1["members"][0];
     assert!(member["clientURLs"][0].as_str().unwrap().ends_with(&format!("://{addr}")), "{member}");
-    assert_eq!(post(addr, "/v3/maintenance/status", "").await.1["leader"], member["ID"]);
+    let status = post(addr, "/v3/maintenance/status", "").await.1;
+    let found = ["leader", "version", "storageVersion", "dbSizeQuota", "downgradeInfo"].map(|field| &status[field]);
+    assert_eq!(json!(found), json!([member["ID"], "3.7.5", "3.7.0", "1000000000", {}]));
 }
 
 async fn reflection_on_the_native_port_lists_no_etcd_service(node: &Node) {
@@ -205,6 +207,7 @@ async fn rejects_in_etcds_terms(node: &Node) {
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
     gzip.write_all(&put("compressed", 10_000)).unwrap();
     let flood = pb::TxnRequest { success: vec![pb::RequestOp::default(); 20_000], ..Default::default() };
+    let unknown_order = pb::RangeRequest { key: bytes("k"), sort_order: 9, ..Default::default() }.encode_to_vec();
     for (path, body, code, text) in [
         (PUT, framed(1, &gzip.finish().unwrap()), Code::Ok, ""),
         ("/grpc.health.v1.Health/Check", framed(0, b""), Code::Ok, ""),
@@ -216,6 +219,7 @@ async fn rejects_in_etcds_terms(node: &Node) {
         (PUT, framed(0, &put("cut", 9))[..10].to_vec(), Code::InvalidArgument, "ends inside a message"),
         (PUT, framed(0, &put("twice", 9)).repeat(2), Code::InvalidArgument, "exactly one message"),
         ("/etcdserverpb.KV/Txn", framed(0, &flood.encode_to_vec()), Code::InvalidArgument, "too many operations"),
+        ("/etcdserverpb.KV/Range", framed(0, &unknown_order), Code::InvalidArgument, "etcdserver: invalid sort option"),
         ("/etcdserverpb.Maintenance/Downgrade", framed(0, b""), Code::Unimplemented, "docs/members.md"),
         ("/mareedb.v1.Kv/Put", framed(0, b""), Code::Unimplemented, "docs/etcd.md"),
     ] {
@@ -233,7 +237,9 @@ async fn rejects_in_etcds_terms(node: &Node) {
 
 #[tokio::test]
 async fn the_etcd_port_speaks_json_and_grpc_like_etcd() {
-    let (testbed, real) = tokio::join!(etcd_cluster(1, ""), RealEtcd::start());
+    let testbed = test_cluster(1, "");
+    testbed.cluster.nodes[0].add_setting("etcd", "quota_bytes = 1000000000").unwrap();
+    let (testbed, real) = tokio::join!(serving_etcd(testbed), RealEtcd::start());
     let node = &testbed.cluster.nodes[0];
     if let Some(real) = real {
         json_matches_etcd(node.etcd(), real.addr).await;

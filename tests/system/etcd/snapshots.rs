@@ -131,6 +131,7 @@ async fn download_json(node: &Node) -> Vec<u8> {
     let (body, mut file, mut total) = (response.unwrap().body, Vec::new(), None);
     for message in serde_json::Deserializer::from_slice(&body).into_iter::<Value>() {
         let message = message.unwrap()["result"].take();
+        assert_eq!(message["version"], "3.7.0");
         file.extend(BASE64_STANDARD.decode(message["blob"].as_str().unwrap()).unwrap());
         if let Some(remaining) = json_u64(&message["remaining_bytes"]) {
             let announced = file.len() as u64 + remaining;
@@ -305,6 +306,8 @@ async fn members_agree_on_the_hash_of_a_revision_and_report_it_without_a_quorum(
     let agreed = async |revision| {
         let responses = try_join_all(members.iter().map(|member| hash(member, revision))).await.unwrap();
         assert!(responses.iter().all(|it| it.hash == responses[0].hash), "{responses:?}");
+        let newest = responses[0].header.unwrap().revision;
+        assert_eq!(responses[0].hash_revision, if revision == 0 { newest } else { revision });
         responses[0].hash
     };
     let assert_like_etcd = async |revisions: &[i64]| {

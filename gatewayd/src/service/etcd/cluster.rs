@@ -83,6 +83,9 @@ impl EtcdService {
             raft_applied_index: replica.and_then(|replica| replica.applied).map_or(0, |position| position.index),
             errors: no_leader.into_iter().chain(alarms).chain(view.quarantine.clone()).collect(),
             is_learner: view.me.id.and_then(|me| view.member(me)).is_some_and(|me| is_shown_as_learner(&view, me)),
+            storage_version: pb::CLUSTER_VERSION.into(),
+            db_size_quota: i64::try_from(self.router.config.etcd.quota_bytes).unwrap_or(i64::MAX),
+            downgrade_info: Some(pb::DowngradeInfo::default()),
         })
     }
 

@@ -64,7 +64,8 @@ impl EtcdService {
             (hash, next) = (found.page.items.iter().fold(hash, extend), found.page.next);
         }
         let hash = u32::try_from(hash >> u32::BITS).expect("half of the bits remain");
-        Ok(pb::HashKvResponse { header: self.header(status.revision), hash, compact_revision })
+        let hash_revision = revision.0.cast_signed();
+        Ok(pb::HashKvResponse { header: self.header(status.revision), hash, compact_revision, hash_revision })
     }
 
     /// Returns the revision of the last compaction. A replica's `oldest` revision is either that one, or the one before

@@ -33,11 +33,8 @@ fn positive(number: i64) -> Option<u64> {
 
 pub(super) fn range(request: &pb::RangeRequest) -> Result<Step, EtcdError> {
     let span = span(&request.key, &request.range_end)?;
-    // etcd does not sort in an unknown order. With a known one, it crashes on an unknown target.
-    let (order, target) = match SortOrder::try_from(request.sort_order) {
-        Ok(order) => (order, SortTarget::try_from(request.sort_target).map_err(|_| EtcdError::InvalidSort)?),
-        Err(_) => (SortOrder::None, SortTarget::Key),
-    };
+    let order = SortOrder::try_from(request.sort_order).map_err(|_| EtcdError::InvalidSort)?;
+    let target = SortTarget::try_from(request.sort_target).map_err(|_| EtcdError::InvalidSort)?;
     let sort = match target {
         SortTarget::Key => SortBy::Key,
         SortTarget::Version => SortBy::Version,

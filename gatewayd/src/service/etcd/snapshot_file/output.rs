@@ -71,7 +71,8 @@ impl Output {
 
     /// Gives up on a client that has stopped reading, because its revision keeps all later history on disk.
     async fn send_blob(&mut self, blob: Bytes) -> Result<(), EtcdError> {
-        let message = pb::SnapshotResponse { header: self.header.take(), remaining_bytes: self.remaining_bytes, blob };
+        let (header, version) = (self.header.take(), pb::CLUSTER_VERSION.into());
+        let message = pb::SnapshotResponse { header, remaining_bytes: self.remaining_bytes, blob, version };
         let limit = Duration::from_millis(self.router.config.limits.timeout_ms_max);
         self.messages.send_timeout(message, limit).await.map_err(|_| {
             let message = "the snapshot was abandoned because the client read nothing for limits.timeout_ms_max";

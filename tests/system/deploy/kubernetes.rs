@@ -3,6 +3,7 @@
 use crate::etcd::serving_etcd;
 use crate::security::{require_tls, run, run_as_root};
 use crate::support::pki::{ForeignCa, KeyFormat, YEAR, subject, with_names};
+use crate::support::real_etcd::path_or_skip;
 use crate::support::{TestCluster, are_installed, cli_path, has_namespaces, poll_until, stop};
 use crate::support::{test_cluster, test_cluster_at};
 use mareedb_testbed::cluster::Addresses;
@@ -143,9 +144,7 @@ impl Drop for Running {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs in ./test --long"]
 async fn a_real_kube_apiserver_accepts_the_manifest() {
-    if !are_installed(&["kube-apiserver", "kubectl"]) {
-        return;
-    }
+    let Some(programs) = path_or_skip(mareedb_testbed::kubernetes::directory(), "MAREEDB_KUBERNETES") else { return };
     let (dir, testbed, address) = (tempfile::tempdir().unwrap(), test_cluster(1, ""), Addresses::claim(1));
     let (ca, host, node) = (ForeignCa::new(dir.path()), address.hosts[0], &testbed.cluster.nodes[0]);
     ca.issue("server", &with_names(subject("etcd", YEAR), &[node.host, host], &[]), KeyFormat::RsaPkcs1);
@@ -156,7 +155,7 @@ async fn a_real_kube_apiserver_accepts_the_manifest() {
     run_as_root(node, "user add kube-apiserver-etcd-client --no-password --etcd-write=");
     run_as_root(node, "auth close");
 
-    let mut command = Command::new("kube-apiserver");
+    let mut command = Command::new(programs.join("kube-apiserver"));
     command.current_dir(&dir).stderr(File::create(ca.path("log")).unwrap());
     let flags = format!(
         "--etcd-servers=https://{} --etcd-cafile=ca.crt --etcd-certfile=client.crt --etcd-keyfile=client.key \
@@ -173,7 +172,7 @@ async fn a_real_kube_apiserver_accepts_the_manifest() {
             "--kubeconfig=/dev/null --server=https://{host}:6443 --certificate-authority=ca.crt \
              --client-certificate=client.crt --client-key=client.key --namespace=mareedb --warnings-as-errors"
         );
-        let mut command = Command::new("kubectl");
+        let mut command = Command::new(programs.join("kubectl"));
         command.current_dir(&dir).env("HOME", dir.path()).env("NO_PROXY", "*");
         match run(command.args(access.split(' ')).args(line.split(' ')), input) {
             (0, text) => Ok(text),

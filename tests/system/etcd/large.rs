@@ -5,6 +5,7 @@ use super::{EtcdClient, bytes, etcd_cluster};
 use crate::security::{add_user, require_tls, run_as_root, token};
 use crate::support::real_etcd::RealEtcd;
 use crate::support::{TIMEOUT, test_cluster};
+use futures::TryStreamExt;
 use futures::future::{join_all, try_join_all};
 use mareedb_api::etcd as pb;
 use mareedb_api::keys::after_prefix;
@@ -49,13 +50,6 @@ async fn fill(client: &EtcdClient, step: usize) {
     }
 }
 
-async fn range_stream(client: &EtcdClient, request: pb::RangeRequest) -> tonic::Streaming<pb::RangeStreamResponse> {
-    let mut grpc = tonic::client::Grpc::new(client.channel.clone()).max_decoding_message_size(2 << 20);
-    grpc.ready().await.unwrap();
-    let (path, codec) = ("/etcdserverpb.KV/RangeStream".parse().unwrap(), tonic_prost::ProstCodec::default());
-    grpc.server_streaming(tonic::Request::new(request), path, codec).await.unwrap().into_inner()
-}
-
 /// Starts a Range whose response is not read yet.
 async fn start_list(raw: &RawGrpc) -> http::Response<h2::RecvStream> {
     let (response, mut request) = raw.start("/etcdserverpb.KV/Range").await;
@@ -74,11 +68,11 @@ async fn assert_same_range(ours: &EtcdClient, theirs: &EtcdClient, request: pb::
     let expected = theirs.kv().range(request.clone()).await.unwrap().into_inner();
     assert!(found == pb::RangeResponse { header: found.header, ..expected }, "{request:?}");
 
-    let mut stream = range_stream(ours, request.clone()).await;
+    let mut stream = ours.range_stream(request.clone()).await.unwrap();
     let mut merged = pb::RangeResponse::default();
-    while let Some(message) = stream.message().await.unwrap() {
+    while let Some(chunk) = stream.try_next().await.unwrap() {
         assert_eq!((merged.header, merged.more, merged.count), (None, false, 0), "only the last message has these");
-        let chunk = message.range_response.unwrap();
+        assert!(chunk.encoded_len() < 2 << 20, "a message has {} bytes", chunk.encoded_len());
         assert!(!chunk.kvs.is_empty() || found.kvs.is_empty(), "a message has no keys for {request:?}");
         merged.merge(&chunk.encode_to_vec()[..]).unwrap();
     }
@@ -333,8 +327,8 @@ async fn access_2_a_streamed_response_ends_with_its_permission() {
     run_as_root(node, "auth close");
     let anna = EtcdClient::secured(node.etcd(), &ca.security(token(&secret)).unwrap());
     fill(&anna, 2_000).await;
-    let stream = range_stream(&anna, range("big/")).await;
+    let stream = anna.range_stream(range("big/")).await.unwrap();
     run_as_root(node, "user remove anna");
-    let rest = futures::TryStreamExt::try_collect::<Vec<_>>(stream).await;
+    let rest = stream.try_collect::<Vec<_>>().await;
     assert_eq!(rest.map(drop).unwrap_err().code(), Code::Unauthenticated);
 }

@@ -8,6 +8,7 @@ mod differential;
 mod follow;
 mod import;
 mod import_file;
+mod kubernetes;
 mod large;
 mod long_keys;
 mod monitoring;
@@ -22,6 +23,7 @@ mod websocket;
 use crate::support::{TIMEOUT, TestCluster, await_healthy, test_cluster};
 use bytes::Bytes;
 use futures::channel::mpsc;
+use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use mareedb_api::etcd as pb;
 use mareedb_client::{Channel, Security};
 use mareedb_testbed::tls;
@@ -91,6 +93,16 @@ impl EtcdClient {
         Ok(self.kv().range(request).await?.into_inner().kvs.pop())
     }
 
+    /// Starts a RangeStream, and returns its messages.
+    async fn range_stream(&self, request: pb::RangeRequest) -> Result<RangeStream, Status> {
+        let mut grpc = tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
+        grpc.ready().await.unwrap();
+        let (path, codec) = ("/etcdserverpb.KV/RangeStream".parse().unwrap(), tonic_prost::ProstCodec::default());
+        let messages: Streaming<pb::RangeStreamResponse> =
+            grpc.server_streaming(tonic::Request::new(request), path, codec).await?.into_inner();
+        Ok(messages.map_ok(|message| message.range_response.expect("every message has a response")).boxed())
+    }
+
     /// Opens a watch stream. It needs a first request, because etcd sends no headers before its first response.
     async fn watch(&self, first: pb::WatchCreateRequest) -> Result<WatchStream, Status> {
         let (requests, receiver) = mpsc::unbounded();
@@ -99,6 +111,8 @@ impl EtcdClient {
         Ok(WatchStream { requests, responses: client.watch(receiver).await?.into_inner() })
     }
 }
+
+type RangeStream = BoxStream<'static, Result<pb::RangeResponse, Status>>;
 
 /// Both directions of a watch stream.
 struct WatchStream {

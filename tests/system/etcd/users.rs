@@ -3,6 +3,7 @@
 use super::{EtcdClient, bytes, serving_etcd};
 use crate::security::audit::await_line;
 use crate::security::{add_user, assert_fails, command, require_tls, run, run_as_root, token};
+use crate::support::real_etcd::etcd_program;
 use crate::support::{TIMEOUT, test_cluster};
 use mareedb_api::etcd as pb;
 use mareedb_ipc::wire::ETCD_GROUP;
@@ -215,7 +216,7 @@ impl Fixture<'_> {
     }
 
     fn etcdctl_accepts_each_kind_of_credential(&self) {
-        let Ok(program) = etcd::executable("etcdctl").inspect_err(|reason| eprintln!("SKIPPED: {reason}")) else {
+        let Some(program) = etcd_program("etcdctl") else {
             return;
         };
         let secret = add_user(&self.nodes[0], "till", "--role pay");

@@ -10,6 +10,22 @@ use std::path::{Path, PathBuf};
 use std::process::Child;
 use tempfile::TempDir;
 
+/// Returns the path of a program, or reports the test as skipped. The test fails instead if the user has named the
+/// program's directory in the environment variable `variable`.
+pub fn path_or_skip(found: Result<PathBuf, String>, variable: &str) -> Option<PathBuf> {
+    let report = |reason: &String| {
+        assert!(std::env::var_os(variable).is_none_or(|dir| dir.is_empty()), "{reason}");
+        eprintln!("SKIPPED: {reason}");
+    };
+    found.inspect_err(report).ok()
+}
+
+/// Returns the path of etcd or of one of its tools, or reports the test as skipped.
+pub fn etcd_program(name: &str) -> Option<PathBuf> {
+    let check = |path: PathBuf| if path.exists() { Ok(path) } else { Err(format!("{name} is not beside etcd")) };
+    path_or_skip(etcd::executable(name).and_then(check), "MAREEDB_ETCD")
+}
+
 /// Runs etcdctl or etcdutl. Returns its output, or its error messages if it fails.
 pub fn run_tool<'a>(name: &str, arguments: impl IntoIterator<Item = &'a str>) -> Result<String, String> {
     let output = etcd::command(etcd::executable(name)?).args(arguments).output().expect("the tool should run");
@@ -37,21 +53,17 @@ pub struct RealEtcd {
 impl RealEtcd {
     /// Starts an empty etcd and waits until it serves. Reports the test as skipped if etcd is not available.
     pub async fn start() -> Option<RealEtcd> {
-        let program = etcd::executable("etcd").inspect_err(|reason| eprintln!("SKIPPED: {reason}")).ok()?;
-        Some(RealEtcd::start_from(program, None, &[]).await)
+        Some(RealEtcd::start_from(etcd_program("etcd")?, None, &[]).await)
     }
 
     /// Like [`RealEtcd::start`], but also serves [`RealEtcd::tls_url`] with the certificate that `flags` configure.
     pub async fn start_with_tls(flags: &[&str]) -> Option<RealEtcd> {
-        let program = etcd::executable("etcd").inspect_err(|reason| eprintln!("SKIPPED: {reason}")).ok()?;
-        Some(RealEtcd::start_from(program, None, flags).await)
+        Some(RealEtcd::start_from(etcd_program("etcd")?, None, flags).await)
     }
 
     /// Returns whether etcd and its tools are available, and reports the test as skipped if not.
     pub fn is_available() -> bool {
-        let found = etcd::executable("etcdutl");
-        let found = found.and_then(|path| path.exists().then_some(()).ok_or("etcdutl is not beside etcd".into()));
-        found.inspect_err(|reason| eprintln!("SKIPPED: {reason}")).is_ok()
+        etcd_program("etcdutl").is_some()
     }
 
     /// Restores a snapshot file, and waits until etcd serves it.

@@ -6,14 +6,17 @@ use std::ffi::OsStr;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-/// Returns the path of `etcd` or `etcdctl` in version 3.5.30 or later. `scripts/etcd` downloads them if necessary.
+/// Returns the path of `etcd`, `etcdctl` or `etcdutl` in version 3.5.30 or later. `scripts/etcd` takes them from
+/// `MAREEDB_ETCD` or `PATH`, or downloads them. The first call prints their versions.
 ///
 /// # Errors
-/// Returns the script's error message if the programs are neither installed nor available for download.
+/// Returns the script's error message if the programs are not available.
 pub fn executable(name: &str) -> Result<PathBuf, String> {
-    Ok(directory_from_script("etcd", &[])?.join(name))
+    static DIRECTORY: LazyLock<Result<PathBuf, String>> = LazyLock::new(|| directory_from_script("etcd", &[]));
+    Ok(DIRECTORY.clone()?.join(name))
 }
 
 /// Returns a command for etcd or etcdctl that ignores the user's settings. Both programs read each option from an

@@ -9,6 +9,7 @@
 //! - [`load`] generates a constant write load and verifies that no write was lost or applied twice.
 //! - [`failover`] injects daemon and node failures under that load.
 //! - [`etcd`] finds a real etcd to compare with, and waits for servers of the etcd API.
+//! - [`kubernetes`] finds a real kube-apiserver.
 //! - [`release`] lists the earlier releases and finds their executables.
 //! - [`http`] provides the HTTP client for tests and load generators.
 //! - [`tls`] sets up TLS and users on nodes, and the matching client settings.
@@ -45,6 +46,7 @@ pub mod disk;
 pub mod etcd;
 pub mod failover;
 pub mod http;
+pub mod kubernetes;
 pub mod load;
 pub mod net;
 pub mod process;

@@ -108,7 +108,8 @@ pub fn build_executables() -> Result<(), String> {
     if status.success() { Ok(()) } else { Err("the build failed".into()) }
 }
 
-/// Runs a script of `scripts/`, and returns the directory that it prints or its error message.
+/// Runs a script of `scripts/`, and returns the directory that it prints or its error message. What a successful
+/// script reports, such as the versions that it has found, is printed.
 pub(crate) fn directory_from_script(name: &str, arguments: &[&str]) -> Result<PathBuf, String> {
     let script = format!("{}/../../scripts/{name}", env!("CARGO_MANIFEST_DIR"));
     let output = Command::new(&script).args(arguments).output();
@@ -116,6 +117,7 @@ pub(crate) fn directory_from_script(name: &str, arguments: &[&str]) -> Result<Pa
     if !output.status.success() {
         return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
     }
+    eprint!("{}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8_lossy(&output.stdout).trim_end().into())
 }
 

@@ -1,7 +1,6 @@
 //! Starts an etcd cluster.
 
 use super::servers::create_data_dir;
-use crate::process::output_of;
 use mareedb_testbed::cluster::Placement;
 use mareedb_testbed::etcd;
 use mareedb_testbed::process::spawn_child;
@@ -57,13 +56,6 @@ impl Drop for Etcd {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
-}
-
-/// Finds or downloads etcd 3.5 or later, and prints its version.
-pub(super) fn check_installed() -> Result<(), String> {
-    let version = output_of(etcd::command(etcd::executable("etcd")?).arg("--version"))?;
-    eprintln!("{}", version.lines().next().unwrap_or_default());
-    Ok(())
 }
 
 /// Starts a cluster and returns its nodes and their client addresses.

@@ -87,7 +87,7 @@ impl<'a> Plan<'a> {
 /// Returns an error if a system is not installed.
 pub fn check_installed(systems: &[Api]) -> Result<(), String> {
     if systems.contains(&Api::Etcd) {
-        etcd::check_installed()?;
+        mareedb_testbed::etcd::executable("etcd")?;
     }
     Ok(())
 }

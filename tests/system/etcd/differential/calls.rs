@@ -1,4 +1,4 @@
-//! The calls that have a single response.
+//! The calls other than watches.
 
 use super::differences;
 use crate::etcd::EtcdClient;
@@ -10,6 +10,7 @@ use tonic::{Code, Status};
 #[derive(Clone, Debug)]
 pub(super) enum Call {
     Range(pb::RangeRequest),
+    RangeStream(pb::RangeRequest),
     Put(pb::PutRequest),
     Delete(pb::DeleteRangeRequest),
     Txn(pb::TxnRequest),
@@ -23,7 +24,10 @@ pub(super) enum Call {
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Response {
+    /// The response to a Range, or the messages of a RangeStream if they add up to one.
     Range(pb::RangeResponse),
+    /// The messages of a RangeStream that a client cannot take for the parts of one response.
+    Messages(Vec<pb::RangeResponse>),
     Put(pb::PutResponse),
     Delete(pb::DeleteRangeResponse),
     Txn(pb::TxnResponse),
@@ -49,6 +53,7 @@ impl Call {
         let (mut kv, mut leases) = (client.kv(), client.leases());
         Ok(match self {
             Call::Range(request) => Response::Range(kv.range(request).await?.into_inner()),
+            Call::RangeStream(request) => range_stream(client, request).await?,
             Call::Put(request) => Response::Put(kv.put(request).await?.into_inner()),
             Call::Delete(request) => Response::Delete(kv.delete_range(request).await?.into_inner()),
             Call::Txn(request) => Response::Txn(kv.txn(request).await?.into_inner()),
@@ -65,6 +70,18 @@ impl Call {
             Call::Leases => Response::Leases(leases.lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner()),
         })
     }
+}
+
+/// Reads a RangeStream. An error that follows a message is marked, because a client has then used that message.
+async fn range_stream(client: &EtcdClient, request: pb::RangeRequest) -> Result<Response, Status> {
+    let mut stream = client.range_stream(request).await?;
+    let mut messages = Vec::from_iter(stream.try_next().await?);
+    let late = |status: Status| Status::new(status.code(), format!("after a message: {}", status.message()));
+    messages.extend(stream.try_collect::<Vec<_>>().await.map_err(late)?);
+    Ok(match <[_; 1]>::try_from(differences::join_messages(messages)) {
+        Ok([response]) => Response::Range(response),
+        Err(messages) => Response::Messages(messages),
+    })
 }
 
 /// Grants a lease. If the server chooses the id, the lease is revoked again, so that both servers keep the same leases.
@@ -93,6 +110,7 @@ impl Response {
             | Response::KeepAlive(pb::LeaseKeepAliveResponse { header, .. })
             | Response::TimeToLive(pb::LeaseTimeToLiveResponse { header, .. })
             | Response::Leases(pb::LeaseLeasesResponse { header, .. }) => header.as_mut(),
+            Response::Messages(messages) => messages.last_mut()?.header.as_mut(),
         }
     }
 }

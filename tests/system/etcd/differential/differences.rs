@@ -2,7 +2,7 @@
 //!
 //! Besides the transactions that [`is_excluded`] names, these inputs are never generated:
 //!
-//! - An unknown sort target. Maree-DB rejects it, whereas etcd crashes.
+//! - With etcd 3.5, an unknown sort order or sort target. It ignores the former, and crashes on the latter.
 //! - Requests between etcd's size limit and the higher one of Maree-DB.
 //! - Leases that expire with keys, and periodic progress notifications, because both depend on timing.
 //! - Progress requests while a watch waits for a future revision, because they get no response.
@@ -10,12 +10,81 @@
 //!
 //! Of a lease id that the server chooses, only the sign is compared.
 
-use super::calls::Response;
+use super::calls::{Call, Response};
 use mareedb_api::etcd as pb;
+use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request;
+use pb::response_op::Response::{ResponseRange, ResponseTxn};
+
+/// The releases of etcd with which the test can compare. Where they differ, Maree-DB follows 3.7.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Release {
+    V3_5,
+    V3_7,
+}
 
 /// An upper bound on the duration of a seed, and so on the time that a lease has used up.
 const ELAPSED_S_MAX: i64 = 600;
+
+/// Returns the call that etcd gets. A Range replaces a RangeStream that etcd cannot serve: 3.5 does not have that call,
+/// and 3.7 neither filters a stream nor sorts it as a whole.
+pub(super) fn call_for_etcd(release: Release, call: &Call) -> Call {
+    let Call::RangeStream(range) = call else { return call.clone() };
+    let filters =
+        [range.min_mod_revision, range.max_mod_revision, range.min_create_revision, range.max_create_revision];
+    let is_plain =
+        filters == [0; 4] && range.sort_target() == SortTarget::Key && range.sort_order() != SortOrder::Descend;
+    if release == Release::V3_7 && is_plain { call.clone() } else { Call::Range(range.clone()) }
+}
+
+/// Joins the messages of a RangeStream where a client cannot tell the difference, because each server chooses their
+/// sizes. That is only so if a message has nothing but keys, and the next has keys too.
+pub(super) fn join_messages(messages: Vec<pb::RangeResponse>) -> Vec<pb::RangeResponse> {
+    let mut joined = Vec::new();
+    for mut message in messages {
+        let has_only_keys =
+            |it: &mut pb::RangeResponse| !it.kvs.is_empty() && (it.header, it.more, it.count) == (None, false, 0);
+        if !message.kvs.is_empty()
+            && let Some(mut previous) = joined.pop_if(has_only_keys)
+        {
+            previous.kvs.append(&mut message.kvs);
+            message.kvs = previous.kvs;
+        }
+        joined.push(message);
+    }
+    joined
+}
+
+/// Removes the leases that etcd 3.7 omits from Maree-DB's response. Maree-DB returns them, as etcd 3.5 does.
+pub(super) fn omit_leases(release: Release, call: &Call, response: &mut Response) {
+    match (release, call, response) {
+        (Release::V3_7, Call::Range(range) | Call::RangeStream(range), Response::Range(response)) => {
+            omit_leases_of_range(range, response);
+        }
+        (Release::V3_7, Call::Txn(txn), Response::Txn(response)) => omit_leases_of_txn(txn, response),
+        _ => {}
+    }
+}
+
+/// etcd 3.7 serves `keys_only` from its index, which has no leases, unless it needs the values for sorting.
+fn omit_leases_of_range(range: &pb::RangeRequest, response: &mut pb::RangeResponse) {
+    if range.keys_only && range.sort_target() != SortTarget::Value {
+        response.kvs.iter_mut().for_each(|pair| pair.lease = 0);
+    }
+}
+
+fn omit_leases_of_txn(txn: &pb::TxnRequest, response: &mut pb::TxnResponse) {
+    let branch = if response.succeeded { &txn.success } else { &txn.failure };
+    for (op, response) in branch.iter().zip(&mut response.responses) {
+        match (&op.request, &mut response.response) {
+            (Some(Request::RequestRange(range)), Some(ResponseRange(response))) => {
+                omit_leases_of_range(range, response)
+            }
+            (Some(Request::RequestTxn(txn)), Some(ResponseTxn(response))) => omit_leases_of_txn(txn, response),
+            _ => {}
+        }
+    }
+}
 
 /// Removes from a response what would also differ between two etcd clusters.
 pub(super) fn normalize(mut response: Response) -> Response {
@@ -108,4 +177,14 @@ fn operations(branch: &[pb::RequestOp]) -> Vec<&Request> {
 
 fn operations_of_txn(txn: &pb::TxnRequest) -> Vec<&Request> {
     [operations(&txn.success), operations(&txn.failure)].concat()
+}
+
+#[test]
+fn only_the_sizes_of_the_messages_of_a_range_stream_are_ignored() {
+    let keys = |count| pb::RangeResponse { kvs: vec![pb::KeyValue::default(); count], ..Default::default() };
+    let last = |count| pb::RangeResponse { count: 9, ..keys(count) };
+    assert_eq!(join_messages(vec![keys(1), keys(2), last(3)]), [last(6)]);
+    for messages in [vec![keys(6), last(0)], vec![keys(0), last(6)], vec![last(3), keys(3)], vec![last(3), last(3)]] {
+        assert_eq!(join_messages(messages.clone()), messages);
+    }
 }

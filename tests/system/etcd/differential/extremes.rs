@@ -83,13 +83,13 @@ async fn longest_names(client: &EtcdClient) -> [bytes::Bytes; 2] {
 
 #[tokio::test]
 async fn the_longest_keys_get_the_same_responses_as_from_etcd() {
-    let (Some(etcd), testbed) = join(start_reference(), etcd_cluster(3, "")).await else { return };
+    let (Some((etcd, release)), testbed) = join(start_reference(), etcd_cluster(3, "")).await else { return };
     let clients: Vec<_> = testbed.cluster.nodes.iter().map(|node| EtcdClient::new(node.etcd())).collect();
     let follower = (testbed.cluster.leader().await.unwrap() + 1) % 3;
     let mut round = Round {
         expected: Side::new(EtcdClient::new(etcd.addr), Server::Etcd).await,
         actual: Side::new(clients[follower].clone(), Server::MareeDb).await,
-        generator: &mut Generator::new(0),
+        generator: &mut Generator::new(0, release),
         coverage: &mut Coverage::default(),
     };
     Box::pin(round.longest_keys(&clients)).await;
@@ -105,11 +105,11 @@ async fn the_longest_keys_get_the_same_responses_as_from_etcd() {
 #[tokio::test]
 #[ignore = "runs in ./test --long"]
 async fn random_calls_with_long_keys_get_the_same_responses_as_from_etcd() {
-    let (Some(etcd), testbed) = join(start_reference(), etcd_cluster(1, "")).await else { return };
+    let (Some((etcd, release)), testbed) = join(start_reference(), etcd_cluster(1, "")).await else { return };
     let mut round = Round {
         expected: Side::new(EtcdClient::new(etcd.addr), Server::Etcd).await,
         actual: Side::new(EtcdClient::new(testbed.cluster.nodes[0].etcd()), Server::MareeDb).await,
-        generator: &mut Generator::new(variable("ETCD_SEED")).with_long_keys(),
+        generator: &mut Generator::new(variable("ETCD_SEED"), release).with_long_keys(),
         coverage: &mut Coverage::default(),
     };
     Box::pin(round.run()).await;
@@ -156,7 +156,7 @@ async fn post_txn(addr: SocketAddr, body: &str) -> (u16, String) {
 
 #[tokio::test]
 async fn the_deepest_transactions_get_the_same_responses_as_from_etcd() {
-    let (Some(etcd), testbed) = join(start_reference(), etcd_cluster(1, "")).await else { return };
+    let (Some((etcd, _)), testbed) = join(start_reference(), etcd_cluster(1, "")).await else { return };
     let addr = testbed.cluster.nodes[0].etcd();
     let only =
         |request| pb::TxnRequest { success: vec![pb::RequestOp { request: Some(request) }], ..Default::default() };
@@ -203,7 +203,7 @@ fn shortest_put(number: u32) -> Request {
 
 /// Sends transactions to etcd and to a cluster, through a follower if it has one.
 async fn compare_wide(nodes: u8, transactions: Vec<Vec<u8>>, document: Option<String>) {
-    let (Some(etcd), testbed) = join(start_reference(), etcd_cluster(nodes, "")).await else { return };
+    let (Some((etcd, _)), testbed) = join(start_reference(), etcd_cluster(nodes, "")).await else { return };
     let addr = testbed.cluster.nodes[(testbed.cluster.leader().await.unwrap() + 1) % usize::from(nodes)].etcd();
     for (number, txn) in transactions.into_iter().enumerate() {
         let (expected, actual) = join(raw_txn(etcd.addr, &txn), raw_txn(addr, &txn)).await;

@@ -2,7 +2,7 @@
 //! so that they collide and hit boundaries often.
 
 use super::calls::Call;
-use super::differences;
+use super::differences::{self, Release};
 use bytes::Bytes;
 use mareedb_api::etcd as pb;
 use mareedb_history::Random;
@@ -30,6 +30,8 @@ pub(super) enum Action {
 
 pub(super) struct Generator {
     random: Random,
+    /// The release of etcd that gets the requests.
+    pub(super) release: Release,
     /// The number of bytes that are inserted into the keys and bounds under `/a`.
     padding: usize,
     /// The newest revision, which the caller keeps up to date.
@@ -39,8 +41,8 @@ pub(super) struct Generator {
 }
 
 impl Generator {
-    pub(super) fn new(seed: u64) -> Generator {
-        Generator { random: Random::new(seed), padding: 0, revision: 1, compacted: 0 }
+    pub(super) fn new(seed: u64, release: Release) -> Generator {
+        Generator { random: Random::new(seed), release, padding: 0, revision: 1, compacted: 0 }
     }
 
     /// Makes several keys share a prefix that is longer than any key of the storage library.
@@ -50,7 +52,8 @@ impl Generator {
 
     pub(super) fn action(&mut self) -> Action {
         Action::Call(match self.random.below(100) {
-            0..24 => Call::Range(self.range()),
+            0..16 => Call::Range(self.range()),
+            16..24 => Call::RangeStream(self.streamed_range()),
             24..44 => Call::Put(self.put()),
             44..48 => Call::Delete(self.delete()),
             48..77 => Call::Txn(self.comparable_txn()),
@@ -93,6 +96,12 @@ impl Generator {
 
     fn variant_or_unknown(&mut self, count: u64) -> i32 {
         if self.random.percent(4) { self.pick(&[-1, 99]) } else { self.variant(count) }
+    }
+
+    fn sort_option(&mut self, count: u64) -> i32 {
+        // A transaction has many ranges, and most transactions should be valid.
+        let may_be_unknown = self.release == Release::V3_7 && self.random.percent(25);
+        if may_be_unknown { self.variant_or_unknown(count) } else { self.variant(count) }
     }
 
     fn pick<T: Copy>(&mut self, values: &[T]) -> T {
@@ -155,8 +164,8 @@ impl Generator {
             range_end,
             limit: self.maybe(50, |this| this.pick(&[-1, 1, 1, 2, 2, 3, 5, i64::MAX])),
             revision: self.maybe(35, Self::revision),
-            sort_order: self.maybe(70, |this| this.variant_or_unknown(3)),
-            sort_target: self.maybe(60, |this| this.variant(5)),
+            sort_order: self.maybe(70, |this| this.sort_option(3)),
+            sort_target: self.maybe(60, |this| this.sort_option(5)),
             serializable: self.random.percent(15),
             keys_only: self.random.percent(20),
             count_only: self.random.percent(10),
@@ -165,6 +174,12 @@ impl Generator {
             min_create_revision: self.maybe(10, Self::revision),
             max_create_revision: self.maybe(10, Self::revision),
         }
+    }
+
+    /// Returns a range that is mostly in key order, because etcd streams no others.
+    fn streamed_range(&mut self) -> pb::RangeRequest {
+        let range = self.range();
+        if self.random.percent(75) { pb::RangeRequest { sort_order: 0, sort_target: 0, ..range } } else { range }
     }
 
     /// Returns a put that always succeeds.

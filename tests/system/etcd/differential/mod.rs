@@ -1,7 +1,7 @@
 //! Sends the same random calls to a real etcd and to a cluster, and compares every response.
 //!
 //! The seed determines all calls. `ETCD_SEED` selects it, and `ETCD_SECONDS` continues with the following seeds for
-//! that long. [`differences`] lists everything that is not compared.
+//! that long. `MAREEDB_ETCD` selects the etcd. [`differences`] lists everything that is not compared.
 
 mod calls;
 mod coverage;
@@ -14,11 +14,11 @@ mod watches;
 
 use super::{EtcdClient, etcd_cluster};
 use crate::support::real_etcd::RealEtcd;
-use calls::{Call, Response};
+use calls::{Call, Outcome, Response};
 use coverage::Coverage;
+use differences::Release;
 use futures::future::join;
 use generator::{Action, Generator};
-use mareedb_api::etcd as pb;
 use mareedb_testbed::http::Client;
 use std::fmt::Debug;
 use std::time::Instant;
@@ -75,8 +75,7 @@ impl Round<'_> {
     }
 
     async fn call(&mut self, call: Call) {
-        let (mut expected, actual) = join(call.send(&self.expected.client), call.send(&self.actual.client)).await;
-        self.assert_same(&call, &expected, &actual);
+        let mut expected = self.compare(&call, call.send(&self.actual.client)).await;
         self.coverage.record_outcome(&expected);
         if let Some(header) = expected.as_mut().ok().and_then(Response::header) {
             self.generator.revision = header.revision;
@@ -84,6 +83,18 @@ impl Round<'_> {
                 self.generator.compacted = request.revision;
             }
         }
+    }
+
+    /// Sends a call to etcd, and compares its outcome with that of Maree-DB. Returns etcd's.
+    async fn compare(&self, call: &Call, actual: impl Future<Output = Outcome>) -> Outcome {
+        let release = self.generator.release;
+        let for_etcd = differences::call_for_etcd(release, call);
+        let (expected, mut actual) = join(for_etcd.send(&self.expected.client), actual).await;
+        if let Ok(response) = &mut actual {
+            differences::omit_leases(release, call, response);
+        }
+        self.assert_same(call, &expected, &actual);
+        expected
     }
 
     /// Creates a new revision.
@@ -119,15 +130,19 @@ impl Round<'_> {
     }
 }
 
-/// Starts the release of etcd that the API follows. Others differ in details, such as the order of their checks.
-async fn start_reference() -> Option<RealEtcd> {
+/// Starts an etcd whose differences are known. Other releases differ in details, such as the order of their checks.
+async fn start_reference() -> Option<(RealEtcd, Release)> {
     let etcd = RealEtcd::start().await?;
-    let version = &Client::new(etcd.addr).get("/version").await.unwrap().json()["etcdserver"];
-    if version != pb::SERVER_VERSION {
-        eprintln!("SKIPPED: the reference is etcd {}, but scripts/etcd found {version}", pb::SERVER_VERSION);
-        return None;
-    }
-    Some(etcd)
+    let versions = Client::new(etcd.addr).get("/version").await.unwrap().json();
+    let release = match versions["etcdserver"].as_str().unwrap() {
+        version if version.starts_with("3.5.") => Release::V3_5,
+        version if version.starts_with("3.7.") => Release::V3_7,
+        version => {
+            eprintln!("SKIPPED: the references are etcd 3.5 and 3.7, but scripts/etcd found {version}");
+            return None;
+        }
+    };
+    Some((etcd, release))
 }
 
 fn variable(name: &str) -> u64 {
@@ -141,8 +156,8 @@ async fn random_calls_get_the_same_responses_as_from_etcd() {
         eprintln!("ETCD_SEED={seed} ./test etcd::differential");
         // One node is several times faster, and three nodes also cover followers.
         let nodes = if seed % 2 == 0 { 1 } else { 3 };
-        let (Some(etcd), testbed) = join(start_reference(), etcd_cluster(nodes, "")).await else { return };
-        let mut generator = Generator::new(seed);
+        let (Some((etcd, release)), testbed) = join(start_reference(), etcd_cluster(nodes, "")).await else { return };
+        let mut generator = Generator::new(seed, release);
         for node in testbed.cluster.nodes.iter().cycle().take(ROUNDS) {
             let expected = Side::new(EtcdClient::new(etcd.addr), Server::Etcd).await;
             let actual = Side::new(EtcdClient::new(node.etcd()), Server::MareeDb).await;

@@ -6,7 +6,8 @@ use super::generator::Generator;
 use super::watches::Server;
 use super::{Round, Side, start_reference, variable};
 use crate::etcd::{EtcdClient, bytes, etcd_cluster};
-use futures::future::{join, join_all};
+use futures::StreamExt;
+use futures::future::{join, join_all, ready};
 use mareedb_api::etcd as pb;
 use mareedb_api::keys::{after_prefix, next_key};
 use pb::range_request::{SortOrder, SortTarget};
@@ -47,7 +48,7 @@ impl Round<'_> {
         assert!(served.iter().any(|(_, call, _)| matches!(call, Call::Txn(_))));
         served.sort_by_key(|(revision, call, _)| (*revision, matches!(call, Call::Range(_))));
         for (_, call, response) in served {
-            self.assert_same(call, &call.send(&self.expected.client).await, &Ok(response));
+            self.compare(call, ready(Ok(response))).await.expect("the outcomes are equal");
         }
         self.compare_watches().await;
         // A serializable read of the next batch must not precede this batch.
@@ -56,25 +57,27 @@ impl Round<'_> {
         }
     }
 
-    /// Reads a range page by page, each through the next node.
-    pub(super) async fn list(&self, mut request: pb::RangeRequest, clients: &[EtcdClient]) {
-        for client in clients.iter().cycle() {
-            let call = Call::Range(request.clone());
-            let (expected, actual) = join(call.send(&self.expected.client), call.send(client)).await;
-            self.assert_same(&call, &expected, &actual);
-            let Ok(Response::Range(pb::RangeResponse { more: true, kvs, .. })) = expected else { return };
-            request.key = next_key(&kvs.last().unwrap().key);
+    /// Reads a range page by page, each through the next node, with Range and then with RangeStream.
+    pub(super) async fn list(&self, first: pb::RangeRequest, clients: &[EtcdClient]) {
+        for page in [Call::Range, Call::RangeStream] {
+            let mut request = first.clone();
+            for client in clients.iter().cycle() {
+                let call = page(request.clone());
+                let expected = self.compare(&call, call.send(client)).await;
+                let Ok(Response::Range(pb::RangeResponse { more: true, kvs, .. })) = expected else { break };
+                request.key = next_key(&kvs.last().unwrap().key);
+            }
         }
     }
 
-    pub(super) async fn replay(
-        &mut self,
-        pb::RangeRequest { key, range_end, .. }: pb::RangeRequest,
-        start_revision: i64,
-    ) {
-        let request = pb::WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
-        join(self.expected.watches.create(&request), self.actual.watches.create(&request)).await;
-        self.compare_watches().await;
+    /// Watches a range from an earlier revision, without and with fragments.
+    pub(super) async fn replay(&mut self, range: pb::RangeRequest, start_revision: i64) {
+        let pb::RangeRequest { key, range_end, .. } = range;
+        let whole = pb::WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
+        for request in [whole.clone(), pb::WatchCreateRequest { fragment: true, ..whole }] {
+            join(self.expected.watches.create(&request), self.actual.watches.create(&request)).await;
+            self.compare_watches().await;
+        }
     }
 
     async fn old_data(&mut self, versions: i64, clients: &[EtcdClient]) {
@@ -120,24 +123,32 @@ impl Round<'_> {
             pb::RangeRequest { limit: keys / 2, sort_order, sort_target, ..all() },
             pb::RangeRequest { limit: 150, min_mod_revision: revision - 5, ..all() },
         ] {
-            self.call(Call::Range(request)).await;
+            self.call(Call::Range(request.clone())).await;
+            self.call(Call::RangeStream(request)).await;
         }
+        // A limit that equals the number of keys leaves no more of them.
+        for limit in [keys + 1, keys + 2] {
+            self.call(Call::RangeStream(pb::RangeRequest { limit, ..all() })).await;
+        }
+        let messages = self.actual.client.range_stream(all()).await.unwrap().count().await;
+        assert!(messages > 2, "the streams should have several messages, but have {messages}");
         let (early, read) = (Request::RequestDeleteRange(delete(prefix("large/1"))), Request::RequestRange(all()));
         self.call(txn([put("large/9".into(), "new".into()), early, read, put("large/0".into(), "new".into())])).await;
         self.call(Call::Delete(delete(all()))).await;
         self.list(pb::RangeRequest { revision, limit: 500, ..all() }, clients).await;
         self.replay(all(), revision).await;
+        assert!(self.expected.watches.fragments > 0 && self.actual.watches.fragments > 0);
     }
 }
 
 async fn compare(scale: i64) {
-    let (Some(etcd), testbed) = join(start_reference(), etcd_cluster(3, "")).await else { return };
+    let (Some((etcd, release)), testbed) = join(start_reference(), etcd_cluster(3, "")).await else { return };
     let clients: Vec<_> = testbed.cluster.nodes.iter().map(|node| EtcdClient::new(node.etcd())).collect();
     let follower = (testbed.cluster.leader().await.unwrap() + 1) % 3;
     let mut round = Round {
         expected: Side::new(EtcdClient::new(etcd.addr), Server::Etcd).await,
         actual: Side::new(clients[follower].clone(), Server::MareeDb).await,
-        generator: &mut Generator::new(variable("ETCD_SEED")),
+        generator: &mut Generator::new(variable("ETCD_SEED"), release),
         coverage: &mut Coverage::default(),
     };
     for _ in 0..4 * scale {

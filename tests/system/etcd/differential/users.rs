@@ -61,7 +61,7 @@ fn generate(random: &mut Random) -> (&'static str, Value) {
 #[tokio::test]
 async fn random_user_and_role_calls_get_the_same_responses_as_from_etcd() {
     let testbed = test_cluster(1, "").protected_by(Protection::Users);
-    let (Some(etcd), testbed) = join(start_reference(), serving_etcd(testbed)).await else { return };
+    let (Some((etcd, _)), testbed) = join(start_reference(), serving_etcd(testbed)).await else { return };
     let own_user = json!({"name": USER, "options": {"no_password": true}});
     assert_eq!(post(etcd.addr, "/v3/auth/user/add", &own_user.to_string()).await.0, 200);
     let (mut random, mut errors) = (Random::new(variable("ETCD_SEED")), BTreeSet::new());
@@ -71,7 +71,7 @@ async fn random_user_and_role_calls_get_the_same_responses_as_from_etcd() {
         let ours = testbed.cluster.nodes[0].etcd();
         let ((status, mut expected), actual) = join(post(etcd.addr, &path, &body), post(ours, &path, &body)).await;
         if status != 200 {
-            // Debian's build of etcd 3.5 omits this field.
+            // etcd 3.7 and Debian's build of 3.5 omit this field.
             expected["error"] = expected["message"].clone();
             errors.insert(expected["error"].to_string());
         }
@@ -100,7 +100,7 @@ async fn compare(script: &[Step]) {
         outcomes
     };
     let testbed = test_cluster(1, "").protected_by(Protection::Open);
-    let (Some(etcd), testbed) = join(start_reference(), serving_etcd(testbed)).await else { return };
+    let (Some((etcd, _)), testbed) = join(start_reference(), serving_etcd(testbed)).await else { return };
     let (expected, actual) = join(run(etcd.addr), run(testbed.cluster.nodes[0].etcd())).await;
     let differing =
         script.iter().zip(expected.iter().zip(&actual)).filter(|(_, (expected, actual))| expected != actual);

@@ -31,6 +31,10 @@ pub(super) struct Watches {
     /// The revision of the latest progress response.
     progress: i64,
     received: Vec<pb::WatchResponse>,
+    /// The fragments of an incomplete response, joined.
+    incomplete: Option<pb::WatchResponse>,
+    /// The number of messages that were marked as fragments.
+    pub(super) fragments: usize,
 }
 
 impl Watches {
@@ -39,8 +43,9 @@ impl Watches {
         let (key, range_end) = (bytes("\0"), bytes("\0"));
         let all = pb::WatchCreateRequest { key, range_end, prev_kv: true, ..Default::default() };
         let stream = client.watch(all.clone()).await.unwrap();
-        let (requests, active, canceling, received) = Default::default();
-        let mut watches = Watches { server, stream, requests, active, canceling, progress: 0, received };
+        let (requests, active, canceling, received, incomplete) = Default::default();
+        let mut watches =
+            Watches { server, stream, requests, active, canceling, progress: 0, received, incomplete, fragments: 0 };
         watches.await_created(&all).await;
         watches
     }
@@ -94,8 +99,27 @@ impl Watches {
         }
     }
 
+    /// Returns the next response with all of its fragments, whose sizes each server chooses. etcd's client keeps the
+    /// header of the first, and loses events if anything comes between them.
+    async fn next_response(&mut self) -> pb::WatchResponse {
+        loop {
+            let mut response = self.stream.next().await;
+            if let Some(mut first) = self.incomplete.take() {
+                assert!(response.watch_id == first.watch_id && !response.events.is_empty(), "{:?}", self.server);
+                first.events.append(&mut response.events);
+                response = pb::WatchResponse { fragment: response.fragment, ..first };
+            }
+            if !response.fragment {
+                return response;
+            }
+            assert!(self.requests[&response.watch_id].fragment, "{:?} sent unrequested fragments", self.server);
+            self.fragments += 1;
+            self.incomplete = Some(response);
+        }
+    }
+
     async fn receive(&mut self) -> pb::WatchResponse {
-        let response = self.stream.next().await;
+        let response = self.next_response().await;
         if response.watch_id == NO_WATCH && !response.created {
             self.progress = response.header.unwrap().revision;
         } else {

@@ -5,6 +5,7 @@ mod members;
 mod users;
 
 use crate::security::run;
+use crate::support::real_etcd::etcd_program;
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::{etcd, tls};
 use std::path::PathBuf;
@@ -19,7 +20,7 @@ struct Etcdctl {
 impl Etcdctl {
     /// Returns an anonymous client, or reports the test as skipped if etcdctl is not available.
     fn new(node: &Node) -> Option<Etcdctl> {
-        let program = etcd::executable("etcdctl").inspect_err(|reason| eprintln!("SKIPPED: {reason}")).ok()?;
+        let program = etcd_program("etcdctl")?;
         let ca = tls::credentials(node).ca.map(|file| format!("--cacert={}", file.display()));
         let endpoint = format!("--endpoints={}://{}", if ca.is_some() { "https" } else { "http" }, node.etcd());
         let options = [endpoint, "--dial-timeout=30s".into(), "--command-timeout=60s".into()];

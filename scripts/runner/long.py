@@ -88,18 +88,21 @@ def splits(first: int) -> list[Step]:
     return [Step("differential", lambda s: f"env SPLIT_SEED={first} SPLIT_SECONDS={s:.0f} {test}", True)]
 
 
+def kubernetes_skip_reason() -> str:
+    """A MAREEDB_KUBERNETES that is wrong makes the step fail instead."""
+    can_run = (os.environ.get("MAREEDB_KUBERNETES") or shutil.which("kube-apiserver")) and os.geteuid() == 0
+    return "" if can_run else "this needs root, and kube-apiserver in MAREEDB_KUBERNETES or PATH"
+
+
 def kubernetes(_: int) -> list[Step]:
-    """Starts a real kube-apiserver on 1 GB of objects, while daemons are killed."""
-    apiserver = shutil.which("kube-apiserver")
-    reason = "" if apiserver and os.geteuid() == 0 else "this needs root, and kube-apiserver beside kubectl in PATH"
-    options = f"--kubernetes {shlex.quote(os.path.dirname(apiserver or ''))} --dir {BIN.parent}/kubernetes-startup"
-    return [Step("startup", lambda _: f"{BIN}/maree-db-bench kubernetes-startup {options}", skip_reason=reason)]
+    """Runs a real kube-apiserver on Events and on 1 GB of objects, while daemons are killed."""
+    command = f"{BIN}/maree-db-bench kubernetes-startup --dir {BIN.parent}/kubernetes-startup"
+    return [Step("startup", lambda _: command, skip_reason=kubernetes_skip_reason())]
 
 
 def round_trip(_: int) -> list[Step]:
     """Moves a real kube-apiserver and a real Patroni from etcd to Maree-DB and back."""
-    can_run = shutil.which("kube-apiserver") and shutil.which("kubeadm") and os.geteuid() == 0
-    reason = "" if can_run else "this needs root, and kube-apiserver and kubeadm in PATH"
+    reason = kubernetes_skip_reason()
     return [
         Step("direct", lambda _: "tests/round-trip/run", skip_reason=reason),
         Step("rehearsed", lambda _: "tests/round-trip/run --rehearse", skip_reason=reason),

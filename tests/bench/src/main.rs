@@ -33,7 +33,7 @@ enum Command {
     Cores(mareedb_bench::cores::Args),
     /// Kill the leader's processes under a real kube-apiserver, and compare the stalls with etcd.
     Kubernetes(mareedb_bench::kubernetes::Args),
-    /// Test that a real kube-apiserver starts on 1 GB of objects while daemons are killed. Requires root.
+    /// Test a real kube-apiserver's Events and its restart on 1 GB of objects while daemons are killed. Requires root.
     KubernetesStartup(mareedb_bench::kubernetes::startup::Args),
     /// Compare the cost of a large Kubernetes cluster's data and requests with etcd.
     Scale(mareedb_bench::scale::Args),

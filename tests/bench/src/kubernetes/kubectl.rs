@@ -1,4 +1,4 @@
-//! Long-running kubectl processes that create and watch ConfigMaps. Starting one for each object would take longer than
+//! Long-running kubectl processes that create and watch objects. Starting one for each object would take longer than
 //! the stalls that are measured.
 
 use super::apiserver::ApiServer;
@@ -17,10 +17,10 @@ use tokio::time::timeout;
 
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The name of an object, and the time at which kubectl printed it.
+/// The name of an object or a watch event, and the time at which kubectl printed it.
 type Line = (String, Instant);
 
-/// A kubectl process that prints the names of objects.
+/// A kubectl process that prints a line for each object or event.
 pub(super) struct Kubectl {
     process: Background,
     lines: watch::Receiver<Vec<Line>>,
@@ -30,12 +30,17 @@ pub(super) struct Kubectl {
 impl Kubectl {
     /// Starts a process that prints each event.
     pub(super) fn watch(server: &ApiServer) -> Result<Kubectl, String> {
-        Kubectl::start(server, "get", &["configmaps", "--watch"])
+        Kubectl::start(server, "get", &["configmaps", "--watch", "--output=name"])
+    }
+
+    /// Starts a process that prints each event of the watch at `path` as a line of JSON.
+    pub(super) fn watch_raw(server: &ApiServer, path: &str) -> Result<Kubectl, String> {
+        Kubectl::start(server, "get", &["--raw", path])
     }
 
     fn start(server: &ApiServer, verb: &str, arguments: &[&str]) -> Result<Kubectl, String> {
         let (mut command, log) = (server.kubectl(), server.dir.join(format!("kubectl-{verb}.log")));
-        command.arg(verb).args(arguments).arg("--output=name");
+        command.arg(verb).args(arguments);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(File::create(&log).map_err(to_text)?);
         let mut process = Background::start(command)?;
         let output = BufReader::new(process.0.stdout.take().expect("the output is piped"));
@@ -48,9 +53,9 @@ impl Kubectl {
         Ok(Kubectl { process, lines, log })
     }
 
-    /// Returns all names that were printed so far.
-    pub(super) fn names(&self) -> Vec<String> {
-        self.lines.borrow().iter().map(|(name, _)| name.clone()).collect()
+    /// Returns all lines that were printed so far.
+    pub(super) fn lines(&self) -> Vec<String> {
+        self.lines.borrow().iter().map(|(line, _)| line.clone()).collect()
     }
 
     /// Waits until the output satisfies `accept`.
@@ -85,7 +90,7 @@ pub(super) struct Creator {
 impl Creator {
     /// Starts to submit one object per `interval`.
     pub(super) fn start(server: &ApiServer, interval: Duration) -> Result<Creator, String> {
-        let mut kubectl = Kubectl::start(server, "create", &["--filename=-", "--validate=false"])?;
+        let mut kubectl = Kubectl::start(server, "create", &["--filename=-", "--validate=false", "--output=name"])?;
         let mut input = kubectl.process.0.stdin.take().expect("the input is piped");
         let (stop, stopped) = mpsc::channel();
         let submitted = tokio::task::spawn_blocking(move || {
@@ -105,7 +110,7 @@ impl Creator {
         drop(self.stop);
         let exit = async { while self.kubectl.lines.changed().await.is_ok() {} };
         timeout(OUTPUT_TIMEOUT, exit).await.map_err(|_| "kubectl did not exit at the end of its input")?;
-        Ok((self.submitted.await.map_err(to_text)?, self.kubectl.names()))
+        Ok((self.submitted.await.map_err(to_text)?, self.kubectl.lines()))
     }
 }
 

@@ -2,12 +2,13 @@
 //! kube-apiserver. It measures the stalls, and verifies that no object or event is lost.
 
 mod apiserver;
+mod events;
 mod kubectl;
 pub mod startup;
 
 use crate::output::to_text;
 use crate::system::{Api, Plan, Servers, Stop, check_installed, median};
-use apiserver::{ApiServer, find_executables};
+use apiserver::ApiServer;
 use kubectl::{Creator, Kubectl};
 use mareedb_api::etcd::{RangeRequest, kv_client::KvClient};
 use mareedb_api::keys::after_prefix;
@@ -27,9 +28,6 @@ const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
 /// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Directory that contains kube-apiserver and kubectl. The benchmark also needs openssl.
-    #[arg(long, value_name = "DIR")]
-    pub kubernetes: PathBuf,
     /// Systems to benchmark.
     #[arg(long, value_delimiter = ',', default_values_t = [Api::MareeEtcd, Api::Etcd])]
     pub systems: Vec<Api>,
@@ -87,7 +85,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     if let Some(other) = args.systems.iter().find(|api| !api.is_etcd_protocol()) {
         return Err(format!("Kubernetes needs etcd's protocol; remove {other} from --systems"));
     }
-    let executables = find_executables(&args.kubernetes)?;
+    let executables = mareedb_testbed::kubernetes::directory()?;
     check_installed(&args.systems)?;
     let run_dir = lock_and_empty(&args.dir)?;
     println!("longest stall after each kill in ms, as the median and maximum of {} rounds", args.rounds);
@@ -101,7 +99,8 @@ pub async fn run(args: &Args) -> Result<(), String> {
 async fn measure(args: &Args, api: Api, executables: &Path, run_dir: &RunDirectory) -> Result<(), String> {
     let mut servers = Servers::start(&Plan { server: args.server.as_deref(), ..Plan::new(api, "") }, run_dir).await?;
     let dir = run_dir.path().join(format!("{api}-kubernetes"));
-    let apiserver = ApiServer::start(executables, dir, &servers.addrs).await?;
+    let mut apiserver = ApiServer::new(executables, dir, &servers.addrs)?;
+    apiserver.start(&[]).await?;
     let mut watcher = Kubectl::watch(&apiserver)?;
     let mut creator = Creator::start(&apiserver, Duration::from_secs(1) / args.rate)?;
     watcher.await_output(|lines| lines.len() > args.rate as usize).await?;
@@ -175,7 +174,7 @@ async fn verify(servers: &Servers, creator: Creator, mut watcher: Kubectl) -> Re
     let (submitted, acknowledged) = creator.finish().await?;
     let stored = stored_names(servers).await?;
     let caught_up = watcher.await_output(|lines| lines.len() >= stored.len()).await;
-    let anomalies = Anomalies::find(&acknowledged, &watcher.names(), &stored);
+    let anomalies = Anomalies::find(&acknowledged, &watcher.lines(), &stored);
     println!(
         "{:<11} {} objects created, {} creates failed, {} objects lost, {} events missed, {} duplicated",
         servers.api,

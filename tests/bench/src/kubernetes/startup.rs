@@ -1,7 +1,9 @@
-//! `maree-db-bench kubernetes-startup`: tests that a real kube-apiserver starts on three nodes that hold more data than
-//! they have memory, and lists every object, while their daemons are killed.
+//! `maree-db-bench kubernetes-startup`: tests a real kube-apiserver with its default feature gates on three nodes, while
+//! their daemons are killed. It creates, watches and lists Events, compacts the history, restarts on more data than the
+//! nodes have memory, lists every object, and deletes the Events.
 
-use super::apiserver::{ApiServer, find_executables};
+use super::apiserver::{ApiServer, repeat};
+use super::events::Events;
 use crate::output::to_text;
 use crate::process::output_of;
 use crate::system::bulk::{self, BulkLoad, scattered, scattered_key};
@@ -23,9 +25,9 @@ const KILL_INTERVAL: Duration = Duration::from_secs(3);
 /// Command-line options of the test.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Directory that contains kube-apiserver and kubectl. The test also needs openssl.
-    #[arg(long, value_name = "DIR")]
-    pub kubernetes: PathBuf,
+    /// Number of Events. They are listed in pages of 500.
+    #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u32).range(1_001..))]
+    pub events: u32,
     /// Total size of the objects. Secrets of 1 MB take 30 % of it, and pods of 7 KB the rest.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(4..=1_000_000))]
     pub megabytes: u64,
@@ -93,8 +95,9 @@ impl Objects {
     }
 
     /// Checks that kubectl lists each object exactly once.
-    fn check_listed(&self, apiserver: &ApiServer) -> Result<(), String> {
-        let table = output_of(apiserver.kubectl().args(["get", self.resource, "--no-headers"]))?;
+    async fn check_listed(&self, apiserver: &ApiServer) -> Result<(), String> {
+        let table =
+            repeat(async || output_of(apiserver.kubectl().args(["get", self.resource, "--no-headers"]))).await?;
         let listed: Vec<&str> = table.lines().filter_map(|line| line.split(' ').next()).collect();
         let mut stored: Vec<String> = (0..self.count).map(scattered_key).collect();
         stored.sort_unstable();
@@ -108,52 +111,106 @@ impl Objects {
 /// Runs the test and prints the duration of its steps.
 ///
 /// # Errors
-/// Returns an error if kube-apiserver does not become ready, a list is wrong, or a process dies without being killed.
+/// Returns an error if kube-apiserver does not become ready, a result is wrong, or a process dies without being killed.
 pub async fn run(args: &Args) -> Result<(), String> {
-    let (executables, dir) = (find_executables(&args.kubernetes)?, lock_and_empty(&args.dir)?);
+    let (executables, dir) = (mareedb_testbed::kubernetes::directory()?, lock_and_empty(&args.dir)?);
     let limits = Limits { cores: None, memory_bytes: Some(u64::from(args.memory_mib) << 20) };
     let plan = Plan { server: args.server.as_deref(), limits, ..Plan::new(Api::MareeEtcd, "") };
     let servers = Servers::start(&plan, &dir).await?;
-    let (addrs, processes) = (servers.addrs.clone(), servers.all_processes());
+    let mut apiserver = ApiServer::new(&executables, dir.path().join("kubernetes"), &servers.addrs)?;
+    let (events, processes) = (Events::new(args.events), servers.all_processes());
     let mut started = Instant::now();
     let mut report =
         |step: &str| println!("{step} in {:.1?}", std::mem::replace(&mut started, Instant::now()).elapsed());
+
+    let small = async {
+        apiserver.start(&[]).await?;
+        report("kube-apiserver became ready");
+        events.create_and_watch(&apiserver).await?;
+        report(&format!("created and watched {} Events", args.events));
+        let list = events.list(&apiserver).await?;
+        report("listed the Events in pages");
+        // With the default interval, the first compaction would come after ten minutes.
+        apiserver.start(&["--etcd-compaction-interval=5s"]).await?;
+        list.await_expiry(&apiserver).await?;
+        report("kube-apiserver restarted and compacted the history");
+        Ok(())
+    };
+    let (servers, processes) = with_kills(servers, processes, small).await?;
+
+    apiserver.kill();
     let all = [Objects::secrets(args.megabytes * 3 / 10), Objects::pods(args.megabytes * 700_000 / POD_BYTES as u64)];
     for objects in &all {
         objects.store(&servers).await?;
         report(&format!("stored {} {}", objects.count, objects.resource));
     }
-    // The kills need their own task, because kubectl blocks this one.
-    let (stop, stopped) = oneshot::channel();
-    let killer = tokio::spawn(kill_daemons(servers, processes, stopped));
-    let listed = async {
-        let apiserver = ApiServer::start(&executables, dir.path().join("kubernetes"), &addrs).await?;
-        report("kube-apiserver became ready");
+    let large = async {
+        // The Events are deleted one at a time, which can take longer than the default of a minute.
+        apiserver.start(&["--request-timeout=10m"]).await?;
+        report(&format!("kube-apiserver restarted on {} MB", args.megabytes));
         for objects in &all {
-            objects.check_listed(&apiserver)?;
+            objects.check_listed(&apiserver).await?;
             report(&format!("listed {} {}", objects.count, objects.resource));
         }
-        Ok(())
-    }
-    .await;
-    drop(stop);
-    println!("killed {} daemons, and no other process died", killer.await.map_err(to_text)??);
-    listed
+        events.list(&apiserver).await?;
+        report("listed the Events in pages");
+        events.delete_and_watch(&apiserver).await?;
+        report("deleted the collection of Events, and watched that");
+        check_streamed(&apiserver).await
+    };
+    with_kills(servers, processes, large).await.map(drop)
 }
 
-/// Kills the daemons of all nodes in turn until `stopped` completes, and returns the number of kills. Fails if the
-/// processes differ from `expected` in any other way.
+/// Checks that a kube-apiserver that has RangeStream has not fallen back to Range.
+async fn check_streamed(apiserver: &ApiServer) -> Result<(), String> {
+    let metrics = apiserver.request("get", "/metrics").await?;
+    let sum = |name: &str, label: &str| -> f64 {
+        let samples = metrics.lines().filter(|line| line.starts_with(name) && line.contains(label));
+        samples.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).fold(0.0, |sum, value| sum + value)
+    };
+    let streams = sum("etcd_requests_total{", r#"operation="listStream""#);
+    println!("kube-apiserver has read {streams} lists with RangeStream since its restart");
+    if sum("kubernetes_feature_enabled{", r#"name="EtcdRangeStream""#) > 0.0 && streams < 1.0 {
+        return Err("kube-apiserver has the feature EtcdRangeStream, but has not used it".into());
+    }
+    Ok(())
+}
+
+/// The processes that each node should have.
+type Processes = Vec<Vec<Process>>;
+
+/// Runs steps while daemons are killed. Returns the servers and their processes afterwards.
+async fn with_kills(
+    servers: Servers,
+    mut processes: Processes,
+    steps: impl Future<Output = Result<(), String>>,
+) -> Result<(Servers, Processes), String> {
+    // The kills need their own task, because kubectl blocks this one.
+    let (stop, stopped) = oneshot::channel();
+    let killer = tokio::spawn(async move {
+        let nodes = kill_daemons(servers, &mut processes, stopped).await?;
+        Ok::<_, String>((nodes, processes))
+    });
+    let outcome = steps.await;
+    drop(stop);
+    let nodes = killer.await.map_err(to_text)??;
+    outcome.map(|()| nodes)
+}
+
+/// Kills the daemons of all nodes in turn until `stopped` completes. Fails if the processes differ from `expected` in
+/// any other way.
 async fn kill_daemons(
     servers: Servers,
-    mut expected: Vec<Vec<Process>>,
+    expected: &mut Processes,
     mut stopped: oneshot::Receiver<()>,
-) -> Result<usize, String> {
+) -> Result<Servers, String> {
     let (nodes, mut kills) = (&servers.cluster().expect("the servers are Maree-DB nodes").nodes, 0);
     loop {
         let is_stopped = tokio::time::timeout(KILL_INTERVAL, &mut stopped).await.is_ok();
-        servers.check_unchanged(&expected).inspect_err(|reason| eprintln!("{reason}"))?;
+        servers.check_unchanged(expected).inspect_err(|reason| eprintln!("{reason}"))?;
         if is_stopped {
-            return Ok(kills);
+            println!("killed {kills} daemons, and no other process died");
+            return Ok(servers);
         }
         let (daemon, node) = (DAEMONS[kills % DAEMONS.len()], (kills + kills / DAEMONS.len()) % nodes.len());
         let old = nodes[node].signal_daemon(daemon, Signal::SIGKILL).ok_or(format!("{daemon} is not running"))?;

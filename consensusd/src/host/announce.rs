@@ -283,8 +283,6 @@ fn rejected(by: &[&str]) -> Reason {
 fn differs(before: &ClusterView, after: &ClusterView) -> bool {
     let without_ages = |view: &ClusterView| {
         let mut view = view.clone();
-        // It is sent with the change of `level` that follows it, or with the next periodic view.
-        view.saved_level = 0;
         for member in &mut view.members {
             member.last_contact_ms = None;
             member.lag_ms = None;

@@ -92,7 +92,7 @@ impl Roll {
             _ => None,
         });
         let older: Vec<String> = older.collect();
-        planted!(MigratesBesideOlder => let older: Vec<String> = Vec::new());
+        planted!(MigratesBesideOlder => let older = Vec::<String>::new());
         if !older.is_empty() {
             return Err(self.waiting(&format!("Upgrade or stop {}", older.join(", "))));
         }

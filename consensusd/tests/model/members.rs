@@ -297,24 +297,24 @@ fn mem_10_new_node_is_not_added_based_on_an_early_report() {
     assert!(sent.elapsed().as_millis() >= 290, "the report was trusted");
 }
 
-/// MEM-11, MEM-12: a node can be ready before it has read the metadata, so its view must show what it does not know.
+/// MEM-12: a node can be ready before it has read the metadata, so its view must show what it does not know.
 #[test]
-fn a_restarted_node_reports_its_saved_level_and_that_it_lacks_the_metadata() {
+fn a_restarted_node_reports_that_it_lacks_the_metadata() {
     let mut cluster = form(None);
     let node = (cluster.leader_of_all() + 1) % 3;
     let ready_at_level = |cluster: &Cluster, level: u32| {
         cluster.network().wait("a ready view at the level", |views| {
             let view = views.get(&node).filter(|view| view.ready && view.level == level)?;
-            Some((view.has_metadata, view.saved_level))
+            Some(view.has_metadata)
         })
     };
-    assert_eq!(ready_at_level(&cluster, LEVEL), (true, LEVEL));
+    assert!(ready_at_level(&cluster, LEVEL));
 
     cluster.kill_consensus(node);
     cluster.disk(node).rejects_reads.store(true, Ordering::SeqCst);
     cluster.start_consensus(node);
-    assert_eq!(ready_at_level(&cluster, 0), (false, LEVEL));
+    assert!(!ready_at_level(&cluster, 0));
 
     cluster.disk(node).rejects_reads.store(false, Ordering::SeqCst);
-    assert_eq!(ready_at_level(&cluster, LEVEL), (true, LEVEL));
+    assert!(ready_at_level(&cluster, LEVEL));
 }

@@ -124,7 +124,7 @@ impl Router {
         let response = self.try_node(node, query, false, deadline).await?;
         // PART-6: until a replica has applied the migration, its revision may exceed the next ticket.
         let is_unmigrated = matches!(&response, Ok(LocalQueryResponse::Status(status)) if status.level < TICKET_LEVEL);
-        planted!(SinglePartitionAdvanced => let is_unmigrated = false);
+        planted!(UnmigratedRevisionUsed => let is_unmigrated = false);
         if is_unmigrated {
             let reason = format!("the replica of {group} has not reached the cluster's format level yet");
             return Err(AttemptError::NotProposed(ErrorCode::NotReady, reason));

@@ -246,7 +246,6 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
         licence: String::new(),
         bft: None,
         level: mareedb_ipc::wire::stable::command::LEVEL,
-        saved_level: mareedb_ipc::wire::stable::command::LEVEL,
         access: None,
         announced: Vec::new(),
         partition_settings: Default::default(),

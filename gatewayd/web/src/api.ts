@@ -266,7 +266,7 @@ export interface NodeOverview {
   /** The part of requests_per_s that consists of writes. */
   writes_per_s: number | null;
   /** Each daemon's busiest thread, and its other threads that use at least 1 % of a core. They are sorted by daemon, and
-   * then by descending usage. Empty if the node is not reporting them. Since 0.4. */
+   * then by descending usage. Empty if the node is not reporting them. */
   threads: ThreadOverview[];
 }
 

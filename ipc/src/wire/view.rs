@@ -43,11 +43,8 @@ pub struct ClusterView {
     pub moved: Vec<(String, String)>,
     /// Whether all members support a higher format level than the current one, so that an upgrade can be finalized.
     pub can_finalize: bool,
-    /// The format level that all members have saved and that the logs may therefore use, or 0 if unknown.
+    /// The format level that the logs may use, or 0 if unknown.
     pub level: u32,
-    /// The format level in this node's data directory. Unlike `level`, it is known before the metadata has been read,
-    /// and does not decrease while the metadata is rebuilt.
-    pub saved_level: u32,
     /// The text of the installed licence, or empty if there is none.
     pub licence: String,
     /// The users and permissions, as encoded by a gateway. This is empty if there are none, and `None` until they have
@@ -61,13 +58,6 @@ impl ClusterView {
     /// Returns whether this node cannot take part in its cluster, for example because it was removed.
     pub fn is_excluded(&self) -> bool {
         self.blocked.is_some() && !self.ready
-    }
-
-    /// Returns whether the cluster may have reached a format level, which every node saves first (MEM-6). A lower
-    /// `self.level` does not rule that out, because this node's metadata can be missing or outdated (MEM-11).
-    pub fn may_have_level(&self, level: u32) -> bool {
-        planted!(SavedLevelIgnored => return self.level >= level);
-        self.level >= level || self.saved_level >= level
     }
 
     /// Returns the nodes that have an id, but have not been started yet.

@@ -359,7 +359,6 @@ faults! {
     RetryRenumbered,
     RoundOutlivesTerm,
     RouterReadsLicence,
-    SavedLevelIgnored,
     /// A new partition hashes its parent's data before it has swept it (LIVE-17).
     SealedBeforeSweep,
     /// The seals of a node's replicas advance together, so that none finishes early (LIVE-20).
@@ -368,7 +367,6 @@ faults! {
     SecondKeyUnchecked,
     SetupUnlimited,
     SilentMemberLost,
-    SinglePartitionAdvanced,
     SessionNumbersReused,
     SlotHidesOwnRecord,
     SlowRootAbandoned,
@@ -397,6 +395,8 @@ faults! {
     UnlistedCallKills,
     UnlistedMembers,
     UnlistedRouteServed,
+    /// A range takes its ticket although a partition still takes revisions from its clock (PART-6).
+    UnmigratedRevisionUsed,
     /// A follower that has missed the election counts as caught up, however long it has lacked entries (LIVE-18).
     UnsampledLagIgnored,
     UsersMarkerIgnored,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::read::{ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::stable::command::{
-    Command, Op, Outcome, Rules, SessionRef, Stamp, Txn, MIN_LEVEL, encode_command,
+    Command, MIN_LEVEL, Op, Outcome, Rules, SessionRef, Stamp, Txn, encode_command,
 };
 use mareedb_ipc::wire::stable::forwarded::{ReadRequest, ReadResponse};
 use mareedb_ipc::wire::stable::local_query::{ChangesPage, Filter, LocalQuery, LocalQueryResponse, Position};

@@ -321,7 +321,6 @@ pub fn seeds() -> Vec<Vec<u8>> {
         has_metadata: true,
         can_finalize: true,
         level: 3,
-        saved_level: 4,
         licence: String::new(),
         access: None,
         announced: Vec::new(),

@@ -7,7 +7,7 @@ use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::storage::{FromStorage, StorageRequest, ToStorage};
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, RandomId, encode};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, RandomId};
 use mareedb_ipc::{Channel, Role};
 use std::time::Duration;
 

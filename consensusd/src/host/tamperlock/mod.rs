@@ -11,7 +11,6 @@ mod sealing;
 
 pub(super) use handler::{ChainHandler, ChainUpdate};
 
-use super::cluster::Cluster;
 use super::io::Io;
 use super::timer::Timer;
 use crate::members::InitialCluster;

@@ -119,7 +119,6 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
         moved: sources.moved.clone(),
         can_finalize: can_finalize(sources),
         level: sources.metadata.map_or(0, |metadata| metadata.cluster.level),
-        saved_level: sources.bootstrap.map_or(0, Bootstrap::saved_level),
         licence: sources.metadata.map_or_else(String::new, |metadata| metadata.licence.clone()),
         access: sources.metadata.map(|metadata| metadata.policy.clone()),
         bft: None,

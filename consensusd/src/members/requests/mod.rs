@@ -235,7 +235,6 @@ pub fn remove(
     if record.state == NodeState::Leaving && (record.is_lost || !force) {
         return Ok(None);
     }
-    if !force {}
     let stays = |(other, _): (&NodeId, &MemberRecord)| *other != id && metadata.stays_voter(*other);
     if !metadata.current_nodes().any(stays) {
         return Err(precondition_failed(

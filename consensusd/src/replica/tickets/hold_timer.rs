@@ -96,6 +96,7 @@ mod tests {
             count: 1,
             earliest_deadline,
             latest_deadline: earliest_deadline,
+            ..HoldStatus::default()
         }
     }
 

@@ -9,7 +9,6 @@ const STATES = new Map([
   ["serving", ["ok", "Serving"]],
   ["no_leader", ["bad", "No leader"]],
   ["starting", ["joining", "Starting"]],
-  ["needs_upgrade", ["warn", "Not served until the upgrade is finalized"]],
   ["disabled", ["off", "Disabled on all members"]],
 ]);
 

@@ -20,10 +20,10 @@ mod tampering;
 mod two_phase;
 pub(super) mod verify;
 
-use super::records::StateRecord;
 use super::error::StoreError;
 use super::manifest::Manifest;
 use super::options::StoreOptions;
+use super::records::StateRecord;
 use super::replica::compaction::Pressure;
 use super::replica::{Outcomes, Replica};
 use crate::io::sync_dir;
@@ -221,7 +221,7 @@ impl Store {
     /// Returns whether a group's replica has applied entries, but not yet the one that raises it to the minimum level.
     pub fn awaits_migration(&self, group: GroupId) -> bool {
         let is_old = |state: &StateRecord| state.legacy().awaits_migration() && state.meta.last_applied.is_some();
-        self.replica(group).is_ok_and(|replica| replica.with_state(is_old) && !replica.is_quarantined())
+        self.replica(group).is_ok_and(|replica| replica.with_state(is_old)) && !self.is_quarantined(group)
     }
 
     /// Returns the highest format level of any group.

@@ -96,7 +96,7 @@ impl Crashed {
         }
         // The delete changes nothing, so the contents do not depend on whether a later leader commits it.
         let unconfirmed = call(&nodes[leader], Method::DELETE, "/v1/kv/absent?timeout_ms=500", &[], b"").await;
-        assert!(unconfirmed.status >= 500, "{unconfirmed:?}");
+        assert!(unconfirmed.status.is_server_error(), "{unconfirmed:?}");
         kill_and_await_daemons(&mut nodes[leader]);
         Content { items, crash_order, ..before }
     }

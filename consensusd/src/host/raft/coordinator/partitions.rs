@@ -8,7 +8,6 @@ use crate::host::io::Io;
 use crate::host::raft::partitions::reports::own_partition_settings;
 use crate::host::raft::partitions::survivors::online_survivors;
 use crate::host::timer::Schedule;
-use crate::members::requests::precondition_failed;
 use crate::members::{Metadata, NodeState, PartitionRecord, Role};
 use crate::messages::partition_report::{EtcdLimits, PartitionReport};
 use crate::messages::raft::Membership;

@@ -127,8 +127,11 @@ async fn websockets_carry_the_same_messages_as_with_etcd() {
     let testbed = etcd_cluster(1, "").await;
     let ours = converse(testbed.cluster.nodes[0].etcd());
     assert_eq!(ours[2]["result"]["events"][0]["kv"]["value"], "dg==");
-    if let Some(real) = RealEtcd::start().await {
+    let Some(real) = RealEtcd::start().await else { return };
+    if real.version().await.starts_with("3.5.") {
         assert_eq!(ours, converse(real.addr));
+    } else {
+        eprintln!("SKIPPED: the comparison needs etcd 3.5, because 3.7 serves no single request over a WebSocket");
     }
 }
 

@@ -3,6 +3,7 @@
 use super::TIMEOUT;
 use mareedb_testbed::cluster::{Addresses, ETCD_PORT, GRPC_PORT, REST_PORT};
 use mareedb_testbed::etcd;
+use mareedb_testbed::http::Client;
 use mareedb_testbed::process::spawn_child;
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -108,6 +109,11 @@ impl RealEtcd {
     pub async fn restart(&mut self) {
         self.child = spawn(&self.program, &self.arguments, self.dir.path());
         self.await_healthy().await;
+    }
+
+    /// Returns the version that the server reports.
+    pub async fn version(&self) -> String {
+        Client::new(self.addr).get("/version").await.unwrap().json()["etcdserver"].as_str().unwrap().into()
     }
 
     pub fn tls_url(&self) -> String {

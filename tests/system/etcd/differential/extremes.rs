@@ -169,7 +169,8 @@ async fn the_deepest_transactions_get_the_same_responses_as_from_etcd() {
         (129, &[][..], Code::Ok),
         (129, &read[..], Code::InvalidArgument),
         (130, &[][..], Code::InvalidArgument),
-        (10_000, &[][..], Code::InvalidArgument),
+        // etcd 3.7 cannot decode more than 5,000 levels, and then reports an internal error.
+        (4_000, &[][..], Code::InvalidArgument),
     ] {
         let txn = nested(depth, innermost);
         let (expected, actual) = join(raw_txn(etcd.addr, &txn), raw_txn(addr, &txn)).await;
@@ -179,6 +180,7 @@ async fn the_deepest_transactions_get_the_same_responses_as_from_etcd() {
         let (expected, actual) = join(json_txn(etcd.addr, depth), json_txn(addr, depth)).await;
         assert!(actual.0 == status && expected == actual, "depth {depth}: {:.200}\n{:.200}", expected.1, actual.1);
     }
+    assert_eq!(raw_txn(addr, &nested(10_000, &[])).await.0, Code::InvalidArgument);
     assert_eq!(json_txn(addr, 10_000).await.0, 400);
 }
 

@@ -19,7 +19,6 @@ use coverage::Coverage;
 use differences::Release;
 use futures::future::join;
 use generator::{Action, Generator};
-use mareedb_testbed::http::Client;
 use std::fmt::Debug;
 use std::time::Instant;
 use watches::{Server, Watches};
@@ -133,8 +132,7 @@ impl Round<'_> {
 /// Starts an etcd whose differences are known. Other releases differ in details, such as the order of their checks.
 async fn start_reference() -> Option<(RealEtcd, Release)> {
     let etcd = RealEtcd::start().await?;
-    let versions = Client::new(etcd.addr).get("/version").await.unwrap().json();
-    let release = match versions["etcdserver"].as_str().unwrap() {
+    let release = match etcd.version().await {
         version if version.starts_with("3.5.") => Release::V3_5,
         version if version.starts_with("3.7.") => Release::V3_7,
         version => {

@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 
 const PORT: u16 = 6443;
 const START_LIMIT: Duration = Duration::from_secs(180);
-/// The number of attempts of a request that kube-apiserver fails because it has lost its connection to a node.
-const ATTEMPTS: usize = 20;
+/// The number of attempts of a request that kube-apiserver fails because it has lost its connection to a node. The
+/// deletion of a collection lasts through many kills, and each attempt continues the previous one.
+const ATTEMPTS: usize = 50;
 
 /// Returns whether kube-apiserver has failed a request because a killed daemon interrupted its call. It repeats neither
 /// a write nor a RangeStream, with etcd as with Maree-DB.

@@ -1,6 +1,6 @@
-//! `maree-db-bench kubernetes-startup`: tests a real kube-apiserver with its default feature gates on three nodes, while
-//! their daemons are killed. It creates, watches and lists Events, compacts the history, restarts on more data than the
-//! nodes have memory, lists every object, and deletes the Events.
+//! `maree-db-bench kubernetes-startup`: tests a real kube-apiserver with its default feature gates on three nodes,
+//! while their daemons are killed. It creates, watches and lists Events, compacts the history, restarts on more data
+//! than the nodes have memory, lists every object, and deletes the Events.
 
 use super::apiserver::{ApiServer, repeat};
 use super::events::Events;

@@ -204,8 +204,21 @@ pub fn is_removed(status: &v1::ClusterStatusResponse) -> bool {
     status.reasons.iter().any(|reason| reason.code == "REMOVED")
 }
 
+/// Returns the reason if the node waits for its migration. It then knows nothing about the health of the other members.
+pub fn migration_wait(status: &v1::ClusterStatusResponse) -> Option<&v1::Reason> {
+    status.reasons.iter().find(|reason| reason.code == "MIGRATION_WAITING")
+}
+
 /// Formats the status summary in Raft mode.
 fn raft_lines(status: &v1::ClusterStatusResponse) -> String {
+    if migration_wait(status).is_some() {
+        let line = |member: &v1::Member| {
+            let version = Some(member.version.as_str()).filter(|it| !it.is_empty()).unwrap_or("unknown");
+            format!("{} {} release {version}\n", member.name, member.addr)
+        };
+        let members: String = status.members.iter().map(line).collect();
+        return format!("{} is waiting to migrate its data, and serves no requests.\n{members}", status.observed_by);
+    }
     let mut out = format!("Cluster: {}\n", status.verdict.to_uppercase().replace('_', " "));
     let leader = status.members.iter().find(|member| Some(&member.name) == status.leader.as_ref());
     match leader {

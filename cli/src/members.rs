@@ -176,7 +176,8 @@ pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: F
         let mut progress_line = Progress::new();
         follow(
             connection,
-            |job| is_added(job.node_id, &job.addr) && job.kind == JobKind::Add.as_str(),
+            // A cancelled addition becomes a removal, during which the node may still be listed as a member.
+            |job| is_added(job.node_id, &job.addr),
             |job| {
                 let text = if job.waits_for.is_empty() {
                     progress(job, started.elapsed())
@@ -436,9 +437,9 @@ pub async fn finalize(connection: &Connection, format: Format) -> Result<Exit, F
     }
     match format {
         Format::Json => output::json(&document(&get_status(connection).await?)?),
-        Format::Table => {
-            output::line("The upgrade is finished: nodes can no longer be downgraded to an older storage format.")
-        }
+        Format::Table => output::line(
+            "The upgrade is finished: the cluster uses this release's storage format, which a downgrade must support.",
+        ),
     }
 }
 

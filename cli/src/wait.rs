@@ -93,6 +93,10 @@ impl Condition {
                 .with_remedy("Run maree-db-cli cluster status to list the members.")
                 .into());
         }
+        // Such a node shows the members of an earlier release as down.
+        if let Some(waiting) = crate::cluster::migration_wait(status) {
+            return Ok(Some(waiting.message.clone()));
+        }
         for member in awaited.into_iter().filter(|_| !self.only_healthy) {
             if member.status != MemberStatus::Ok.as_str() {
                 return Ok(Some(format!("{} is {}", member.name, member.status)));

@@ -333,8 +333,8 @@ fn versions(members: &[v1::Member]) -> Option<Finding> {
             "versions",
             Severity::Warn,
             known.join("; "),
-            "An upgrade is incomplete. New features are unavailable until the last node is upgraded.",
-            "Upgrade the remaining nodes, then run: maree-db-cli cluster finalize",
+            "An upgrade is incomplete.",
+            "Upgrade the remaining nodes. See docs/install.md#upgrade",
         )),
     }
 }

@@ -75,7 +75,8 @@ pub fn reason_finding(check: &'static str, level: Severity, reason: &v1::Reason)
         (true, false) => format!("See {}, and {} in docs/errors.md", reason.runbook, reason.code),
     };
     // Use the headline if the explanation already contains the message.
-    let is_repeated = !reason.headline.is_empty() && reason.means.contains(&reason.message);
+    let is_repeated =
+        !reason.headline.is_empty() && reason.means.to_lowercase().contains(&reason.message.to_lowercase());
     let message = if is_repeated { &reason.headline } else { &reason.message };
     Finding::new(check, level, message, &reason.means, remedy)
 }

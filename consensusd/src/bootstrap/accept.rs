@@ -48,7 +48,10 @@ impl Bootstrap {
 
     pub(super) fn form(&mut self, proposal: InitialCluster) -> Action {
         self.rejection = None;
-        self.level = self.level.max(min_level());
+        // MIG-1: the other members may have run this cluster with an earlier release.
+        if !self.predates_minimum_level() {
+            self.level = self.level.max(min_level());
+        }
         self.identity.formed = Some(proposal);
         self.pending.insert(IDENTITY.into(), Pending::Formed);
         self.save_identity()

@@ -83,6 +83,11 @@ impl Bootstrap {
         self.identity.formed.is_some() && self.saved_level() < min_level()
     }
 
+    /// Whether the data directory was created by a release that does not support the minimum level.
+    pub fn predates_minimum_level(&self) -> bool {
+        self.key.first_level < min_level()
+    }
+
     /// MEM-6: saves the cluster's format level if the data directory records a lower one.
     pub fn save_level(&mut self, level: u32) -> Option<Action> {
         if level <= self.level || level > LEVEL || self.pending.contains_key(IDENTITY) {

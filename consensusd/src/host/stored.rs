@@ -122,6 +122,11 @@ impl StoredState {
         state.stopped.insert(group, state.last_hello);
     }
 
+    /// Whether the report that [`StoredState::request_for_restart`] has requested is still outstanding.
+    pub(super) fn is_requested(&self, group: GroupId) -> bool {
+        self.shards[usize::from(self.shard_of(group))].stopped.contains_key(&group)
+    }
+
     /// Repeats a shard's open request, because the previous storaged may have crashed before responding.
     pub(super) fn storage_restarted(&mut self, io: &Io, shard: u16) {
         let state = &mut self.shards[usize::from(shard)];

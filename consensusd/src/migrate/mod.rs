@@ -18,12 +18,12 @@ use mareedb_planted::planted;
 /// The first release that migrates.
 const FIRST_MIGRATING: (u64, u64) = (0, 5);
 
-/// MIG-2: returns whether this node exchanges frames with a peer. A node that waits for its migration must not appear
-/// online to a cluster that still runs the earlier release.
-pub fn accepts(peer: &PeerHello, is_waiting: bool) -> bool {
+/// MIG-2: returns whether this node exchanges frames with a peer. Until its cluster's level is raised, a migrating node
+/// accepts no earlier release, which would go on at the old level.
+pub fn accepts(peer: &PeerHello, is_migrating: bool) -> bool {
     planted!(OlderPeersAccepted => return true);
     // The minimum level is 0 only on a simulated node that stands for an old release.
-    peer.has_release(if is_waiting { FIRST_MIGRATING } else { OLDEST_PEER }) || min_level() == 0
+    peer.has_release(if is_migrating { FIRST_MIGRATING } else { OLDEST_PEER }) || min_level() == 0
 }
 
 /// Returns the metadata at the minimum level, or `None` if it has that level already.
@@ -70,9 +70,9 @@ mod tests {
     use mareedb_ipc::wire::stable::command::MIN_LEVEL;
 
     #[test]
-    fn mig_2_a_peer_needs_the_minimum_level_and_this_release_during_the_wait() {
-        let accepted = |is_waiting| {
-            ["0.1.0", "0.3.0", "0.4.0", "0.5.0", "1.0.0"].map(|version| accepts(&hello("a", version), is_waiting))
+    fn mig_2_a_peer_needs_the_minimum_level_and_this_release_during_a_migration() {
+        let accepted = |is_migrating| {
+            ["0.1.0", "0.3.0", "0.4.0", "0.5.0", "1.0.0"].map(|version| accepts(&hello("a", version), is_migrating))
         };
         assert_eq!(accepted(false), [false, false, true, true, true], "MIG-2");
         assert_eq!(accepted(true), [false, false, false, true, true], "MIG-2");

@@ -11,10 +11,12 @@ use std::collections::BTreeSet;
 /// What a waiting node knows about a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// The first attempt to connect has not ended yet.
+    /// The member is not connected, but may only be restarting a daemon.
     Unknown,
-    /// The member cannot be reached.
+    /// The member has not responded for several seconds.
     Unreachable,
+    /// A node runs at the member's address, but TLS fails before it has named its release.
+    Unidentified,
     /// The member runs this earlier release.
     Older(String),
     /// The member runs a release that migrates.
@@ -96,31 +98,50 @@ impl Roll {
         if !older.is_empty() {
             return Err(self.waiting(&format!("Upgrade or stop {}", older.join(", "))));
         }
-        if having(|it| *it == Presence::Unknown).next().is_some() {
-            return Err(self.waiting("It is still connecting to the other members"));
+        if let Some(names) = names(having(|it| *it == Presence::Unidentified)) {
+            return Err(self.waiting(&format!("Correct the TLS settings, or stop {names}, whose release is unknown")));
         }
         let present = having(|it| matches!(it, Presence::Upgraded | Presence::Migrated)).map(|it| it.id).collect();
         let shortfall = self.electorate.shortfall(&present);
         planted!(MigratesWithoutQuorum => let shortfall = 0);
-        if shortfall == 0 || having(|it| *it == Presence::Migrated).next().is_some() {
-            return Ok(());
+        if shortfall > 0 && !self.has_started() {
+            let absent = having(|it| matches!(it, Presence::Unknown | Presence::Unreachable));
+            let absent = names(absent.filter(|it| self.electorate.contains(it.id))).unwrap_or_default();
+            return Err(self.waiting(&format!("Start at least {shortfall} of these with this release: {absent}")));
         }
-        let absent = having(|it| *it == Presence::Unreachable).filter(|it| self.electorate.contains(it.id));
-        let absent: Vec<&str> = absent.map(|it| it.name.as_str()).collect();
-        Err(self.waiting(&format!("Start at least {shortfall} of these with this release: {}", absent.join(", "))))
+        match names(having(|it| *it == Presence::Unknown)) {
+            Some(names) => Err(self.waiting(&format!("It waits a few seconds for a response from {names}"))),
+            None => Ok(()),
+        }
+    }
+
+    fn has_started(&self) -> bool {
+        self.attendees.iter().any(|it| it.presence == Presence::Migrated)
     }
 
     fn waiting(&self, action: &str) -> Reason {
+        let alternative = match self.has_started() {
+            true => "Other members have migrated already",
+            false => {
+                "Nodes that wait do not count towards the old cluster's quorum. Nothing has been changed yet: to avoid \
+                 downtime, return this node to its earlier release, and finalize the cluster with release 0.4.0 first"
+            }
+        };
         Reason {
             code: MIGRATION_WAITING.into(),
             message: format!(
                 "this node's data has format level {}, and is migrated once a quorum runs this release and no \
-                 reachable member runs an older one. {action}. Nothing has been changed, so you can still return this \
-                 node to its earlier release",
+                 reachable member runs an older one. {action}. {alternative}",
                 self.level
             ),
         }
     }
+}
+
+/// Lists the names, or returns `None` if there are none.
+fn names<'a>(attendees: impl Iterator<Item = &'a Attendee>) -> Option<String> {
+    let names: Vec<&str> = attendees.map(|it| it.name.as_str()).collect();
+    (!names.is_empty()).then(|| names.join(", "))
 }
 
 #[cfg(test)]
@@ -155,11 +176,14 @@ mod tests {
     #[test]
     fn mig_1_any_reachable_older_member_prevents_the_migration() {
         let older = || Presence::Older("0.3.0".into());
-        for other in [Upgraded, Migrated] {
+        for (other, can_return) in [(Upgraded, true), (Migrated, false)] {
             let reason = decide(&THREE, &[Upgraded, other, Upgraded, older()]).expect_err("MIG-1");
             assert!(reason.contains("Upgrade or stop node4 (0.3.0)."), "{reason}");
+            assert_eq!(reason.contains("return this node"), can_return, "{reason}");
         }
-        assert!(decide(&THREE, &[Upgraded, Upgraded, Unknown]).is_err(), "node3 may turn out to be older");
+        for unclear in [Unknown, Presence::Unidentified] {
+            assert!(decide(&THREE, &[Upgraded, Upgraded, unclear]).is_err(), "node3 may turn out to be older");
+        }
     }
 
     #[test]

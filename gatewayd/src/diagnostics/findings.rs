@@ -303,12 +303,13 @@ fn down(input: &DiagnosticInput<'_>, view: &ClusterView, member: &MemberView) ->
         return super::security::tls_fails("MEMBER_DOWN", &view.me.name, name).with_node(name);
     }
     if !member.version.is_empty() && !is_at_least_release(&member.version, OLDEST_PEER) {
-        let message = format!("{name} runs release {}, which cannot take part in this cluster", member.version);
+        let message =
+            format!("{name} runs release {}, which cannot take part in this cluster: upgrade it", member.version);
         return finding(RELEASE_TOO_OLD, message)
             .with_node(name)
             .with_summary(
                 format!("{name} must be upgraded"),
-                "It then migrates its data, and catches up automatically.",
+                "Once it is upgraded, it migrates its data and catches up automatically.",
             )
             .with_runbook(UPGRADE);
     }

@@ -3,7 +3,7 @@
 use super::{GrpcResult, Handlers, charged, with_timeout};
 use crate::pipeline::operation;
 use mareedb_api::v1;
-use mareedb_api::v1::full::backups_server::Backups;
+use mareedb_api::v1::backups_server::Backups;
 use tonic::Request;
 
 #[tonic::async_trait]
@@ -30,7 +30,7 @@ impl Backups for Handlers {
         self.measure(&operation::READ_BACKUP, page).await.map(charged)
     }
 
-    async fn restore(&self, request: Request<v1::RestoreRequest>) -> GrpcResult<v1::full::RestoreResponse> {
+    async fn restore(&self, request: Request<v1::RestoreRequest>) -> GrpcResult<v1::RestoreResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
         self.measure(&operation::RESTORE, self.services.backups.restore(&caller, request)).await
     }

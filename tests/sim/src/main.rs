@@ -80,6 +80,9 @@ struct Arguments {
     /// Stage snapshots that conflict with a follower's log, instead of random faults. Implied by their planted faults.
     #[arg(long, conflicts_with_all = ["bft", "partitions", "etcd", "transactions"])]
     snapshots: bool,
+    /// Run only those of the seeds whose cluster starts at format level 0 and is migrated, about one in forty.
+    #[arg(long, conflicts_with_all = ["bft", "partitions", "etcd", "transactions", "snapshots", "planted"])]
+    migrations: bool,
     /// Number of seeds that run concurrently. The default is the number of processors.
     #[arg(long)]
     jobs: Option<NonZeroUsize>,
@@ -223,7 +226,8 @@ fn run_all(
 
 fn simulate(arguments: &Arguments) -> ExitCode {
     let failed = AtomicBool::new(false);
-    let summary = run_all(arguments, arguments.seeds.clone().unwrap_or(0..100), None, &|_| true, &|report, summary| {
+    let wanted = |plan: &Plan| !arguments.migrations || plan.migration.is_some();
+    let summary = run_all(arguments, arguments.seeds.clone().unwrap_or(0..100), None, &wanted, &|report, summary| {
         if arguments.digest {
             let Report { seed, digest, steps, virtual_ns, committed, .. } = report;
             println!("seed {seed}: digest {digest:016x}, {steps} steps, {virtual_ns} ns, {committed} entries");

@@ -89,6 +89,13 @@ fn a_snapshot_replaces_a_conflicting_log() -> Result<(), Failed> {
     simulate(&["--snapshots", "--seeds", "0..8"])
 }
 
+/// MIG-1, MIG-2
+fn a_cluster_is_migrated_under_faults() -> Result<(), Failed> {
+    let printed = output_of(&["--migrations", "--digest", "--seeds", "0..100"])?;
+    assert!(printed.contains(": digest "), "none of these seeds has a migration");
+    Ok(())
+}
+
 fn planted_fault_is_detected(fault: &str, seed: &str) -> Result<(), Failed> {
     // Print the hint first, so that it also appears if the run exceeds its time limit.
     eprintln!("Any change to a daemon can change what a seed does. To search for a new one, run:");
@@ -111,6 +118,7 @@ fn main() {
         Trial::test("transactions_across_partitions_are_serializable", transactions_across_partitions_are_serializable),
         Trial::test("the_etcd_group_forms_and_converges", the_etcd_group_forms_and_converges),
         Trial::test("a_snapshot_replaces_a_conflicting_log", a_snapshot_replaces_a_conflicting_log),
+        Trial::test("a_cluster_is_migrated_under_faults", a_cluster_is_migrated_under_faults),
     ];
     for line in include_str!("../planted-seeds.txt").lines() {
         let (fault, seed) = line.split_once(' ').expect("each line has a fault and a seed");

@@ -140,7 +140,7 @@ impl BftMode {
         if node.cluster.set_metadata(config.map(ClusterConfig::rows)) {
             return node.cluster.forget_addresses();
         }
-        node.cluster.try_migration(config.map(Electorate::of_validators));
+        node.cluster.try_migration(config.map(Electorate::of_validators), node.io.now());
     }
 
     /// Responds to the operators' requests that can now be completed.

@@ -12,10 +12,11 @@ use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::members::MembersError;
 use mareedb_ipc::world::min_level;
 
-/// Returns the highest format level supported by all members that have reported theirs.
+/// Returns the highest format level supported by all members that have reported theirs. Nothing is served
+/// below the minimum level, so a faulty member must not be able to keep the cluster there.
 pub(super) fn common_level(cluster: &Cluster) -> u32 {
     let known = |addr: &String| Some(cluster.peers.get(addr)?.report.as_ref()?.known_level);
-    cluster.member_addrs().iter().filter_map(known).fold(LEVEL, u32::min)
+    cluster.member_addrs().iter().filter_map(known).fold(LEVEL, u32::min).max(min_level())
 }
 
 /// Returns the members and their reports if the cluster is below the format level of this release.
@@ -59,5 +60,23 @@ pub(super) fn maintain_level(io: &Io, cluster: &Cluster, health: &Health, valida
     let initial = plan::next_level(&rows, &seen).min(known).max(min_level());
     if initial > rows.cluster.level {
         validator.keep_approving(Change::Raise(initial));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::main_loop::tests::first_member;
+    use crate::members::testing::healthy_node;
+    use crate::messages::node_report::NodeReport;
+    use mareedb_ipc::testing::NodeInProcess;
+
+    #[tokio::test]
+    async fn a_member_that_claims_a_low_level_does_not_prevent_the_minimum_one() {
+        let node = NodeInProcess::small("{}");
+        let mut cluster = first_member(&node).cluster;
+        let addr = cluster.member_addrs().pop_first().unwrap();
+        cluster.peers.set_node_report(&addr, NodeReport { known_level: 3, ..healthy_node().report.unwrap() }, 0);
+        assert_eq!(common_level(&cluster), min_level());
     }
 }

@@ -5,6 +5,7 @@ use crate::bootstrap::Bootstrap;
 use crate::members::Member;
 use crate::migrate::{self, Attendee, Electorate, Presence, Roll};
 use crate::rpc::peers::Peer;
+use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::stable::hello::{PeerHello, Reason};
 use mareedb_ipc::world::min_level;
 
@@ -21,7 +22,10 @@ impl Cluster {
 
     /// Whether this node exchanges frames with a peer.
     pub(crate) fn accepts(&self, peer: &PeerHello) -> bool {
-        migrate::accepts(peer, self.awaits_migration())
+        // Release 0.4 would not continue a migration if it led. It does raise the level of a cluster that it has formed.
+        let is_old = self.bootstrap().is_some_and(Bootstrap::predates_minimum_level);
+        let is_unraised = self.metadata().is_some_and(|metadata| metadata.cluster.next_level < min_level());
+        migrate::accepts(peer, self.awaits_migration() || is_old && is_unraised)
     }
 
     /// MIG-2: stops all frames to the peers that this node does not accept.
@@ -36,15 +40,15 @@ impl Cluster {
         }
     }
 
-    /// Saves the minimum level once that is allowed. `electorate` is `None` if the cluster has committed nothing.
-    pub(crate) fn try_migration(&mut self, electorate: Option<Electorate>) {
+    /// MIG-1: saves the minimum level once that is allowed. `electorate` is `None` if nothing has been committed.
+    pub(crate) fn try_migration(&mut self, electorate: Option<Electorate>, now: u64) {
         let Some(bootstrap) = self.bootstrap() else { return };
         let level = bootstrap.saved_level();
         let electorate = electorate.unwrap_or_else(|| Electorate::of_initial(self.members()));
         // The survivor of a lost majority is a quorum by the operator's decision.
         let decision = match bootstrap.is_recovering() {
             true => Ok(()),
-            false => Roll { level, electorate, attendees: self.attendees() }.decide(),
+            false => Roll { level, electorate, attendees: self.attendees(now) }.decide(),
         };
         match decision {
             Ok(()) => self.save_in_bootstrap(|bootstrap| {
@@ -62,15 +66,14 @@ impl Cluster {
     }
 
     /// Returns the members that this node knows, and those that were added while it was offline and have made contact.
-    fn attendees(&self) -> Vec<Attendee> {
+    fn attendees(&self, now: u64) -> Vec<Attendee> {
         let known = |Member { id, info }: &Member| {
             let addr = self.io.rpc.addresses().get(*id).unwrap_or_else(|| info.addr.clone());
             let presence = match self.peers.get(&addr) {
                 _ if Some(*id) == self.my_id() => Presence::Upgraded,
                 Some(peer) if self.peers.is_connected_to(&addr, info.incarnation) => presence_of(peer),
-                Some(peer) if peer.up || peer.down_reason.is_some() => Presence::Unreachable,
-                // Another node has taken the member's address.
-                _ if addr.is_empty() || addr == self.addr => Presence::Unreachable,
+                Some(peer) if peer.down_reason == Some(DownReason::Tls) => Presence::Unidentified,
+                _ if self.reachability.is_lost(*id, now) => Presence::Unreachable,
                 _ => Presence::Unknown,
             };
             Attendee { id: *id, name: info.name.clone(), presence }
@@ -81,7 +84,9 @@ impl Cluster {
                 continue;
             };
             // A member may also respond at another address than its recorded one.
-            attendees.retain(|it| Some(it.id) != node.id || it.presence != Presence::Unreachable);
+            attendees.retain(|it| {
+                Some(it.id) != node.id || !matches!(it.presence, Presence::Unknown | Presence::Unreachable)
+            });
             if let Some(id) = node.id.filter(|id| attendees.iter().all(|it| it.id != *id)) {
                 attendees.push(Attendee { id, name: node.name.clone(), presence: presence_of(peer) });
             }

@@ -57,7 +57,8 @@ impl Reachability {
         self.discovered = (discovered, foreign);
     }
 
-    fn is_lost(&self, node: NodeId, now: u64) -> bool {
+    /// Whether a member has not responded at its address for so long that it is not just restarting a daemon.
+    pub(super) fn is_lost(&self, node: NodeId, now: u64) -> bool {
         let since = self.silent.get(&node);
         since.is_some_and(|since| now.saturating_sub(*since) >= SILENT_MS)
     }

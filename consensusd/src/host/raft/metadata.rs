@@ -33,7 +33,7 @@ const WRITE_PAUSE: Duration = Duration::from_millis(50);
 
 /// Reads all metadata records at a single revision. Waits for index `applied`, because a restarted storaged may briefly
 /// be behind.
-async fn read_metadata(link: Arc<LogLink>, applied: u64) -> Result<Option<Metadata>, String> {
+pub(super) async fn read_metadata(link: Arc<LogLink>, applied: u64) -> Result<Option<Metadata>, String> {
     let mut items = Vec::new();
     // Skip the audit records, which sort before this key and which only gateways read.
     let (mut start, mut revision) = (Bytes::from(POLICY_RECORD_KEY), None);
@@ -72,8 +72,6 @@ pub(crate) struct MetadataSync {
     read_at: Option<u64>,
     /// Whether any read has succeeded. Unlike `read_at`, a write does not reset this.
     was_read: bool,
-    /// Whether any read has ended, with whatever result.
-    was_attempted: bool,
     is_reading: bool,
     is_writing: bool,
 }
@@ -81,10 +79,6 @@ pub(crate) struct MetadataSync {
 impl MetadataSync {
     pub(super) fn read_at(&self) -> Option<u64> {
         self.read_at
-    }
-
-    pub(super) fn was_attempted(&self) -> bool {
-        self.was_attempted
     }
 
     pub(super) fn is_writing(&self) -> bool {
@@ -110,13 +104,10 @@ impl MetadataSync {
     pub(super) fn refresh(&mut self, io: &Io, groups: &Groups) {
         let meta = groups.get(META_GROUP);
         // Right after a restart, Raft's own state has no applied entry.
-        if let Some(applied) = meta.and_then(Replica::applied) {
-            self.read(io, applied.index);
-        }
-    }
-
-    /// Starts to read the metadata, unless it has been read at the index `applied` already.
-    pub(super) fn read(&mut self, io: &Io, applied: u64) {
+        let Some(applied) = meta.and_then(Replica::applied) else {
+            return;
+        };
+        let applied = applied.index;
         if self.is_reading || Some(applied) <= self.read_at {
             return;
         }
@@ -138,7 +129,7 @@ impl MetadataSync {
         metadata: Result<Option<Metadata>, String>,
         applied: u64,
     ) -> bool {
-        (self.is_reading, self.was_attempted) = (false, true);
+        self.is_reading = false;
         // A restarting replica briefly serves no reads.
         let Ok(metadata) =
             metadata.inspect_err(|reason| tracing::debug!(reason, "failed to read the cluster metadata"))

@@ -3,6 +3,7 @@
 mod coordinator;
 mod leadership;
 mod metadata;
+mod migration;
 mod partitions;
 mod placement;
 
@@ -17,8 +18,7 @@ use crate::bootstrap::Action;
 use crate::gateway_replies::Call;
 use crate::group::Group;
 use crate::members::plan;
-use crate::messages::raft::Membership;
-use crate::migrate::{self, Electorate};
+use crate::migrate;
 use crate::partitions::leaders::Leaders;
 use crate::replica::tickets::Tickets;
 use crate::replica::{Replica, SnapshotSources};
@@ -32,9 +32,10 @@ use leadership::{Leadership, LeadershipHandler};
 use mareedb_ipc::wire::gateway::FromConsensus;
 use mareedb_ipc::wire::stable::members::MembersError;
 use mareedb_ipc::wire::view::ClusterView;
-use mareedb_ipc::wire::{GroupId, META_GROUP, Revision, decode};
+use mareedb_ipc::wire::{GroupId, META_GROUP, Revision};
 use mareedb_planted::planted;
 use metadata::MetadataSync;
+use migration::Survey;
 use partitions::etcd::update_etcd_rules;
 use partitions::recovery::is_sole_survivor;
 use partitions::reports::ReportHandler;
@@ -47,6 +48,7 @@ pub(super) struct RaftMode {
     groups: Groups,
     tickets: Tickets,
     metadata: MetadataSync,
+    survey: Survey,
     leadership: Leadership,
     partitions: Partitions,
     takeovers: Takeovers,
@@ -63,6 +65,7 @@ impl RaftMode {
             groups: Groups::default(),
             tickets: Tickets::new(io.rpc.clone()),
             metadata: MetadataSync::default(),
+            survey: Survey::default(),
             leadership: Leadership::default(),
             partitions: Partitions::default(),
             takeovers: Takeovers::default(),
@@ -117,18 +120,9 @@ impl RaftMode {
         self.metadata.refresh(&node.io, &self.groups);
     }
 
-    /// Runs instead of [`RaftMode::maintain`] while this node's data is below the minimum format level. The members and
-    /// voters are those that storaged has applied.
+    /// Runs instead of [`RaftMode::maintain`] while this node's data is below the minimum format level.
     pub(super) fn await_migration(&mut self, node: &mut Node) {
-        let applied = node.stored.get(META_GROUP).map(|meta| &meta.applied);
-        // A damaged replica cannot be read. It is rebuilt after the migration has started.
-        if let Some(at) = applied.and_then(|applied| applied.last_applied)
-            && !self.metadata.was_attempted()
-        {
-            return self.metadata.read(&node.io, at.index);
-        }
-        let members = applied.and_then(|applied| decode::<Membership>(&applied.membership.as_ref()?.1).ok());
-        node.cluster.try_migration(members.as_ref().map(Electorate::of_group));
+        self.survey.advance(&node.io, &mut node.cluster, &node.stored);
     }
 
     /// Runs the maintenance that depends on which replicas are in quarantine.
@@ -229,6 +223,7 @@ impl RaftMode {
             }
             RaftEvent::StartFailed(reason) => panic!("failed to start a replica: {reason}"),
             RaftEvent::MetadataRead { metadata, applied } => {
+                self.survey.metadata_read(io, &mut node.stored);
                 if self.metadata.read_finished(io, cluster, &mut self.groups, schedule, *metadata, applied) {
                     self.partitions.check_now();
                     update_etcd_rules(io, cluster, &self.groups);

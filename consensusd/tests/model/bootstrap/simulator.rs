@@ -227,7 +227,7 @@ impl Simulation {
 
     pub(super) fn incarnation(&self, at: usize) -> Option<RandomId> {
         let identity = self.nodes[at].records.get(IDENTITY)?;
-        let identity: Identity = decode(&identity.value).unwrap();
+        let (identity, _) = decode_identity(&identity.value).unwrap();
         Some(identity.incarnation)
     }
 

@@ -76,7 +76,7 @@ impl BackupService {
         &self,
         caller: &Caller,
         request: v1::RestoreRequest,
-    ) -> Result<v1::full::RestoreResponse, ApiError> {
+    ) -> Result<v1::RestoreResponse, ApiError> {
         let (target, deadline) = (request.target(), self.router.deadline(request.timeout_ms)?);
         let (moment, is_dry_run) = (request.moment.unwrap_or_default(), request.first == RESTORE_CHECK);
         let source = moment.etcd.ok_or_else(|| ApiError::bad_request("`moment.etcd` is required for this target"))?;
@@ -108,13 +108,10 @@ impl BackupService {
         }
         if is_dry_run && request.replace {
             // A restore must learn of a missing permission before it deletes the native keys.
-            return self
-                .authorize_deletion(caller, target, deadline)
-                .await
-                .map(|()| v1::full::RestoreResponse::default());
+            return self.authorize_deletion(caller, target, deadline).await.map(|()| v1::RestoreResponse::default());
         }
         if is_dry_run && !exists {
-            return Ok(v1::full::RestoreResponse::default());
+            return Ok(v1::RestoreResponse::default());
         }
         if !exists {
             self.create_etcd(caller, deadline).await?;
@@ -123,7 +120,7 @@ impl BackupService {
             let replacement = Replacement { backup, deletes_data: request.replace };
             let may_pause = request.replace || request.awaits_deletion;
             if !self.replace(caller, target, replacement, may_pause, deadline).await.map_err(etcd_step_error)? {
-                return Ok(v1::full::RestoreResponse { deleting: true, ..Default::default() });
+                return Ok(v1::RestoreResponse { deleting: true, ..Default::default() });
             }
         }
         let step = Op::Etcd(Box::new(if request.last && records.is_empty() && !is_dry_run {
@@ -134,9 +131,7 @@ impl BackupService {
             EtcdRequest::Restore { step, revision }
         }));
         match self.write_restore_step(caller, &step, deadline).await {
-            Err(error) if starts_import && is_dry_run && error == restoring() => {
-                Ok(v1::full::RestoreResponse::default())
-            }
+            Err(error) if starts_import && is_dry_run && error == restoring() => Ok(v1::RestoreResponse::default()),
             result => result.map_err(etcd_step_error),
         }
     }
@@ -149,7 +144,7 @@ impl BackupService {
         v1::EtcdUpdates { updates }: v1::EtcdUpdates,
         revision: Revision,
         deadline: Instant,
-    ) -> Result<v1::full::RestoreResponse, ApiError> {
+    ) -> Result<v1::RestoreResponse, ApiError> {
         let convert = |update: v1::EtcdUpdate| match update.change {
             Some(Change::Put(record)) => self.to_record(record, Target::EtcdImport).map(Update::Put),
             Some(Change::DeleteKey(key)) => Ok(Update::DeleteKey(key)),
@@ -162,7 +157,7 @@ impl BackupService {
         match self.kv.write_one(caller, "restore", op, "", deadline).await.map_err(etcd_step_error)? {
             (revision, Some(OpResult::Etcd(EtcdResult::Imported { keys, leases, checksum }))) => {
                 let totals = v1::EtcdImportTotals { keys, leases, checksum: Bytes::copy_from_slice(&checksum) };
-                Ok(v1::full::RestoreResponse { records, revision, totals: Some(totals), ..Default::default() })
+                Ok(v1::RestoreResponse { records, revision, totals: Some(totals), ..Default::default() })
             }
             _ => Err(unexpected_response()),
         }

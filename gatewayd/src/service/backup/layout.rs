@@ -182,12 +182,12 @@ impl BackupService {
         start: &[u8],
         step: RestoreStep,
         deadline: Instant,
-    ) -> Result<v1::full::RestoreResponse, ApiError> {
+    ) -> Result<v1::RestoreResponse, ApiError> {
         let partition =
             Some(self.router.partition_of(start)).filter(|it| it.range.start == start).ok_or_else(outdated)?;
         let _slot = self.router.admit(Kind::Other)?;
         match self.router.write_in(&partition, "restore", Op::Restore(Box::new(step)), deadline).await? {
-            Some(OpResult::Restore { records, is_complete }) => Ok(v1::full::RestoreResponse {
+            Some(OpResult::Restore { records, is_complete }) => Ok(v1::RestoreResponse {
                 records,
                 whole: is_complete,
                 revision: self.router.highest_seen().0,

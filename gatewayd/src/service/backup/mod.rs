@@ -276,7 +276,7 @@ impl BackupService {
         &self,
         caller: &Caller,
         request: v1::RestoreRequest,
-    ) -> Result<v1::full::RestoreResponse, ApiError> {
+    ) -> Result<v1::RestoreResponse, ApiError> {
         let items = u32::try_from(list_items(&request)).unwrap_or(u32::MAX);
         let _permits = self.item_permits.try_acquire_many(items).map_err(|_| {
             ApiError::new(ErrorCode::Overloaded, "the restore steps in flight on this node have too many records")
@@ -288,19 +288,19 @@ impl BackupService {
         self.step_order.take_turn(from_bytes(&moment.id, "the backup's id")?, &request).await;
         // BFT mode does not keep the order in which a node submits commands.
         let steps_max = if self.router.is_bft() { 1 } else { order::steps_max(&self.router.config) };
-        Ok(v1::full::RestoreResponse { steps_max, ..self.execute_step(caller, request).await? })
+        Ok(v1::RestoreResponse { steps_max, ..self.execute_step(caller, request).await? })
     }
 
     async fn execute_step(
         &self,
         caller: &Caller,
         request: v1::RestoreRequest,
-    ) -> Result<v1::full::RestoreResponse, ApiError> {
+    ) -> Result<v1::RestoreResponse, ApiError> {
         let target = Target::try_from(request.target)
             .map_err(|_| ApiError::bad_request("`target` is not a key space that this release supports"))?;
         if request.describe && request.first == mareedb_api::RESTORE_CHECK {
             let contents = self.describe(caller, target, self.router.deadline(request.timeout_ms)?).await?;
-            return Ok(v1::full::RestoreResponse { contents: Some(contents), ..Default::default() });
+            return Ok(v1::RestoreResponse { contents: Some(contents), ..Default::default() });
         }
         if target != Target::Native {
             return self.restore_etcd(caller, request).await;
@@ -331,7 +331,7 @@ impl BackupService {
         if request.replace && is_start && !step.is_last {
             let replacement = Replacement { backup: step.backup, deletes_data: true };
             if !self.replace(caller, target, replacement, true, deadline).await? {
-                return Ok(v1::full::RestoreResponse { deleting: true, ..Default::default() });
+                return Ok(v1::RestoreResponse { deleting: true, ..Default::default() });
             }
         }
         // ACCESS-4: a step without records verifies that the cluster is empty and keeps it empty.
@@ -348,7 +348,7 @@ impl BackupService {
         if step.is_last
             && let pending @ 1.. = self.finish_layout(&moment.partitions, deadline).await?
         {
-            return Ok(v1::full::RestoreResponse { pending, ..Default::default() });
+            return Ok(v1::RestoreResponse { pending, ..Default::default() });
         }
         let mut response =
             self.write_restore_step(caller, &Op::Restore(Box::new(step)), deadline).await.map_err(step_error)?;
@@ -392,17 +392,12 @@ impl BackupService {
         caller: &Caller,
         step: &Op,
         deadline: Instant,
-    ) -> Result<v1::full::RestoreResponse, ApiError> {
+    ) -> Result<v1::RestoreResponse, ApiError> {
         loop {
             match self.kv.write_one(caller, "restore", step.clone(), "", deadline).await? {
                 (_, Some(OpResult::Expire { .. })) => {}
                 (revision, Some(OpResult::Restore { records, is_complete })) => {
-                    return Ok(v1::full::RestoreResponse {
-                        records,
-                        whole: is_complete,
-                        revision,
-                        ..Default::default()
-                    });
+                    return Ok(v1::RestoreResponse { records, whole: is_complete, revision, ..Default::default() });
                 }
                 _ => return Err(unexpected_response()),
             }
@@ -434,7 +429,7 @@ impl BackupService {
         moment: v1::BackupMoment,
         largest: Vec<v1::BackupRecord>,
         deadline: Instant,
-    ) -> Result<v1::full::RestoreResponse, ApiError> {
+    ) -> Result<v1::RestoreResponse, ApiError> {
         let data_bytes = match moment.partitions.iter().map(|it| it.data_bytes).max() {
             Some(largest) if self.supports_layout() => largest,
             _ => moment.data_bytes,
@@ -442,7 +437,7 @@ impl BackupService {
         self.check_limits(largest, data_bytes, Target::Native).map_err(step_error)?;
         let keeps_own_users = self.auth.policy_to_restore(caller, moment.policy.clone(), deadline).await?.is_none()
             && self.auth.backup_users_differ(moment.policy, deadline).await?;
-        Ok(v1::full::RestoreResponse { keeps_own_users, ..v1::full::RestoreResponse::default() })
+        Ok(v1::RestoreResponse { keeps_own_users, ..v1::RestoreResponse::default() })
     }
 
     /// Abandons the restore in progress.

@@ -3,7 +3,7 @@
 use super::assert_waits;
 use crate::support::releases::{released_server, this_server};
 use crate::support::{TIMEOUT, TestCluster, await_healthy, await_json, await_reason, healthy, plain_test_cluster_of};
-use crate::support::{cli, put_ok, run, run_ok, stop};
+use crate::support::{cli, kill_and_await_daemons, put_ok, run, run_ok, stop};
 use crate::upgrade::data;
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::release::Release;
@@ -39,11 +39,17 @@ async fn waits_and_then_migrates(created_by: &str, runs: &str, protection: Prote
     for node in &nodes[..2] {
         assert_waits(node, &format!("Upgrade or stop node3 ({runs})")).await;
     }
-    assert!(run(&nodes[0], &["cluster", "status"], 2).contains("Upgrade or stop node3"));
+    for command in [&["cluster", "status"][..], &["cluster", "wait", "--limit", "1s"]] {
+        assert!(run(&nodes[0], command, 11).contains("Upgrade or stop node3"));
+    }
+    // A member that is briefly away still counts.
+    kill_and_await_daemons(&mut nodes[2]);
+    await_json(&nodes[0], "/v1/cluster", |it| it["reasons"].to_string().contains("a response from node3")).await;
+    nodes[2].start().unwrap();
+    assert_waits(&nodes[0], &format!("Upgrade or stop node3 ({runs})")).await;
 
     // Nothing has changed, so even the first release opens the data.
-    stop(&mut nodes[0]);
-    restart(&mut nodes[1], &first);
+    testbed.cluster.stop_all(TIMEOUT).unwrap();
     restart_all(&mut testbed, &first).await;
     data::assert_content(&testbed, &content).await;
 
@@ -110,4 +116,22 @@ async fn a_new_node_joins_a_cluster_only_after_it_is_finalized() {
     run_ok(node, &["cluster", "add-node", &addr]);
     testbed.cluster.nodes.push(fourth);
     await_healthy(&testbed).await;
+}
+
+/// MIG-1: the state that the first node has flushed lists no other member.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_killed_node_waits_for_the_members_that_only_its_log_lists() {
+    let Some(old) = released_server("0.3.0") else { return };
+    let mut testbed = plain_test_cluster_of(old.clone(), 2, "");
+    let nodes = &mut testbed.cluster.nodes;
+    nodes[0].set_peers(&[]).unwrap();
+    nodes[0].start().unwrap();
+    await_json(&nodes[0], "/v1/tamperlock", |status| status["state"] == "on").await;
+    restart(&mut nodes[0], &old);
+    nodes[1].start().unwrap();
+    await_reason(&nodes[1], "WAITING_FOR_ADD_NODE").await;
+    run_ok(&nodes[0], &["cluster", "add-node", &nodes[1].peer_addr()]);
+    nodes.iter_mut().for_each(kill_and_await_daemons);
+    restart(&mut nodes[0], &this_server());
+    assert_waits(&nodes[0], "node2").await;
 }

@@ -16,6 +16,7 @@ pub const PAGES: Manual = pages![
     "backup.md",
     "bft.md",
     "discovery.md",
+    "install.md",
     "members.md",
     "partitions.md",
     "tls.md",

@@ -57,7 +57,8 @@ pub fn cluster_too_old(level: u32) -> Reason {
         code: RELEASE_TOO_OLD.into(),
         message: format!(
             "this node was added to a cluster at format level {level}, but needs level {}. On that cluster, run \
-             maree-db-cli cluster add-node --cancel with this node's name, then cluster finalize, and add it again",
+             maree-db-cli cluster add-node --cancel with this node's name, and then cluster finalize. Afterwards, \
+             restart this node with an empty data directory, and add it again",
             min_level()
         ),
     }

@@ -8,6 +8,7 @@ use crate::storage::{Disk, Storage};
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::gateway::{AdminRequest, Deadline, FromConsensus, ToConsensus};
+use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::command::{Command, Op, SessionRef, Txn, encode_command};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
@@ -134,6 +135,12 @@ impl Cluster {
         cluster.network.wait("the cluster to form", |views| {
             (views.len() == 3 && views.values().all(|view| view.ready)).then_some(())
         });
+        // The model reports a chain from the start, so its nodes are ready before the entries that raise the level.
+        for node in 0..3 {
+            cluster.disk(node).wait("the format level to be raised", |content| {
+                content.groups.values().all(|group| group.state.level == LEVEL).then_some(())
+            });
+        }
         cluster
     }
 

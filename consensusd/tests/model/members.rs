@@ -14,14 +14,14 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// Forms a cluster and waits until its format level allows membership changes.
+/// Forms a cluster and waits until the coordinator has nothing more to write.
 fn form(planted: Option<Fault>) -> Cluster {
     let cluster = Cluster::form(&DEFAULT, planted);
     for node in 0..3 {
-        cluster.disk(node).wait("the format level to be raised", |content| {
+        cluster.disk(node).wait("the keys of all nodes to be recorded", |content| {
             let metadata = Metadata::read(content.groups.get(&META_GROUP)?.state.map.iter());
             let metadata = metadata.expect("the metadata should be valid")?;
-            (metadata.cluster.level > 0).then_some(())
+            metadata.nodes.values().all(|record| !record.public_key.is_empty()).then_some(())
         });
     }
     cluster

@@ -6,7 +6,6 @@ use crate::cluster::{Cluster, DEFAULT, TIMEOUT, Timing, data_group};
 use mareedb_consensusd::messages::raft::VoteRequest;
 use mareedb_consensusd::rpc::frame::{Frame, Request, Response, Route};
 use mareedb_ipc::wire::gateway::{Deadline, FromConsensus, ToConsensus};
-use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, Revision, encode};
 use mareedb_planted::Fault;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,17 +19,9 @@ fn last_index(cluster: &Cluster, node: usize) -> u64 {
     })
 }
 
-/// Waits for the entry that raises a new cluster's format level, so that it cannot be mistaken for a test's write.
-fn await_level(cluster: &Cluster) {
-    cluster.disk(0).wait("the format level to be raised", |content| {
-        (content.groups[&FIRST_DATA_GROUP].state.level == LEVEL).then_some(())
-    });
-}
-
 /// Kills and restarts the leader after it has replicated an entry that is not on its own disk. Returns the leader and
 /// its term.
 fn lose_an_entry(cluster: &mut Cluster, replace_link: bool) -> (usize, u64) {
-    await_level(cluster);
     let leader = cluster.leader();
     cluster.write(&[leader], "before", "1");
     let term = cluster.term(leader);
@@ -96,7 +87,6 @@ fn leader_whose_ring_survives_returns_in_the_next_term() {
 #[test]
 fn a_restarted_leader_repeats_the_vote_requests_whose_responses_were_lost() {
     let mut cluster = Cluster::form(&LONG_TIMEOUTS, None);
-    await_level(&cluster);
     let leader = cluster.leader_of_all();
     let term = cluster.term(leader);
     for follower in [(leader + 1) % 3, (leader + 2) % 3] {
@@ -210,7 +200,6 @@ fn read_while_old_responses_arrive() -> Result<Option<String>, String> {
 /// may have closed its streams and discarded the responses.
 fn try_old_responses(cluster: &mut Cluster) -> Option<Result<Option<String>, String>> {
     let time_limit = Duration::from_millis(4 * LONG_TIMEOUTS.min_ms - 4 * LONG_TIMEOUTS.heartbeat_ms);
-    await_level(cluster);
     let old = cluster.leader_of_all();
     let others = [(old + 1) % 3, (old + 2) % 3];
     cluster.write(&[old], "key", "old");
@@ -320,7 +309,6 @@ fn a_late_command_is_not_proposed() {
 #[test]
 fn a_request_for_a_ticket_confirms_the_leader_only_up_to_its_term() {
     let cluster = Cluster::form(&LONG_TIMEOUTS, None);
-    await_level(&cluster);
     let (network, leader) = (cluster.network(), cluster.leader_of_all());
     let follower = (leader + 1) % 3;
     let ((requested, requests), (issued, tickets)) = (std::sync::mpsc::channel(), std::sync::mpsc::channel());
@@ -364,7 +352,6 @@ fn lose_responses(cluster: &Cluster, node: usize, count: usize, is_wanted: fn(&R
 #[test]
 fn live_1_a_ticket_survives_a_lost_response() {
     let cluster = Cluster::form(&LONG_TIMEOUTS, None);
-    await_level(&cluster);
     let leader = cluster.leader_of_all();
     lose_responses(&cluster, leader, 1, |response| matches!(response, Response::Ticket(_)));
     let request = |call| ToConsensus::Ticket { call, above: Revision(0), follows_clock: true };
@@ -376,7 +363,6 @@ fn live_1_a_ticket_survives_a_lost_response() {
 #[test]
 fn live_1_a_read_survives_lost_responses() {
     let mut cluster = Cluster::form(&LONG_TIMEOUTS, None);
-    await_level(&cluster);
     cluster.write(&[0, 1, 2], "key", "value");
     let leader = cluster.leader_of_all();
     for follower in (0..3).filter(|node| *node != leader) {

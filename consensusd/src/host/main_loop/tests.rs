@@ -93,8 +93,8 @@ async fn known_entries_are_applied_again_when_replicas_start() {
                             group
                         }
                         StorageRequest::CurrentSnapshot { group } => group,
-                        // The host also reads the metadata.
-                        StorageRequest::Read(_) => continue,
+                        // The host also reads the metadata and the chains.
+                        StorageRequest::Read(_) | StorageRequest::ChainStatus { .. } => continue,
                         ref other => panic!("{other:?}"),
                     };
                     let body = testing::mock_response(&testing::state(group), &body);

@@ -389,7 +389,7 @@ mod tests {
         let written = written(&metadata);
         let keys: Vec<&[u8]> = written.keys().map(|key| &key[..]).collect();
         assert_eq!(keys, [&b"cluster"[..], b"node/1"]);
-        assert_eq!(written[&b"cluster"[..]], hex("01 00 00 00 02 02 808004"));
+        assert_eq!(written[&b"cluster"[..]], hex("01 00 05 05 02 02 808004"));
         let info = [
             &hex("01 05")[..],
             b"node1",

@@ -286,8 +286,11 @@ fn node_downtime_is_not_reported_as_a_broken_link() {
     assert!(is_cut(&fixture));
     // node3 accepts this node's connections, but cannot open its own.
     fixture.unreachable.clear();
-    fixture.view.members[2].version = "0.3.0".into();
+    fixture.view.members[2].version = "0.4.0".into();
     assert!(is_cut(&fixture));
+    // node3 is silent because its release is excluded.
+    fixture.view.members[2].version = "0.3.0".into();
+    assert_eq!(fixture.diagnose().0.problems()[0].code, "RELEASE_TOO_OLD");
     // node3 has restarted without its data since node2's report.
     fixture.view.members[2].version.clear();
     assert!(!is_cut(&fixture));

@@ -113,6 +113,10 @@ async fn a_new_node_joins_a_cluster_only_after_it_is_finalized() {
     run_ok(node, &["cluster", "add-node", "--cancel", "node4"]);
     assert!(!first_attempt.join().unwrap().status.success());
     run_ok(node, &["cluster", "finalize"]);
+    stop(&mut fourth);
+    std::fs::remove_dir_all(&fourth.data).unwrap();
+    fourth.start().unwrap();
+    await_reason(&fourth, "WAITING_FOR_ADD_NODE").await;
     run_ok(node, &["cluster", "add-node", &addr]);
     testbed.cluster.nodes.push(fourth);
     await_healthy(&testbed).await;

@@ -185,9 +185,13 @@ pub struct ClientSignature {
 /// - 3: [`WATCH_LEVEL`].
 /// - 4: [`PARTITION_LEVEL`].
 /// - 5: [`SCALE_LEVEL`] and [`TICKET_LEVEL`](super::ticket::TICKET_LEVEL).
-pub const LEVEL: u32 = 5;
+/// - 6: [`BOUNDED_LEVEL`].
+pub const LEVEL: u32 = 6;
 /// The lowest format level at which a group executes requests. Data below it is migrated when its cluster starts.
 pub const MIN_LEVEL: u32 = 5;
+/// The format level of release 0.5, from which the work of one entry is bounded. `docs/formats/state.md` lists its
+/// other rules.
+pub const BOUNDED_LEVEL: u32 = 6;
 /// The format level from which an etcd write may read and delete any number of keys, each etcd lease ends in its own
 /// revision, and the events of an etcd revision are in the order of its operations.
 pub const SCALE_LEVEL: u32 = 5;

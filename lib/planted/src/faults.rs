@@ -341,6 +341,7 @@ faults! {
     PasswordLogged,
     PathsUnrestricted,
     PauseDelaysPin,
+    PutBackOverwritesJob,
     RangeEndUnchecked,
     ReadCheckedOnce,
     RebuildIgnored,
@@ -359,6 +360,8 @@ faults! {
     RetryRenumbered,
     RoundOutlivesTerm,
     RouterReadsLicence,
+    TakeOverwritesJob,
+    WorkUnbounded,
     /// A new partition hashes its parent's data before it has swept it (LIVE-17).
     SealedBeforeSweep,
     /// The seals of a node's replicas advance together, so that none finishes early (LIVE-20).

@@ -19,6 +19,7 @@ mod snapshots;
 mod users;
 mod watch;
 mod websocket;
+mod work;
 
 use crate::support::{TIMEOUT, TestCluster, await_healthy, test_cluster};
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! Deletes any number of etcd keys in one revision, in bounded memory.
+//! Deletes many etcd keys in one revision, in bounded memory.
 //!
 //! While a request can still be rejected, only the ranges are recorded. When it is committed, their keys are deleted in
 //! chunks whose changes go directly to disk. The resulting state is the same as if each key had been deleted at once.
@@ -90,10 +90,12 @@ pub(super) fn delete_now(batch: &mut Batch, key: &Bytes) -> Result<bool, StoreEr
     Ok(existed)
 }
 
-/// Schedules the deletion of a lease's remaining keys. The entry must write nothing else afterwards.
-pub(super) fn add_lease(batch: &mut Batch, lease: u64, cause: Cause) {
+/// Schedules the deletion of a lease's remaining keys, or of those before `end`. The entry must write nothing else
+/// afterwards.
+pub(super) fn add_lease(batch: &mut Batch, lease: u64, end: Option<&[u8]>, cause: Cause) {
     let (from, position) = (keys::leased(lease, b""), batch.written.writes.len());
-    let (to, prefix_bytes) = (after_prefix(&from), from.len());
+    let to = end.map_or_else(|| after_prefix(&from), |end| Bound::Excluded(keys::leased(lease, end)));
+    let prefix_bytes = from.len();
     batch.written.bulk.ranges.push(BulkDelete { from, to, prefix_bytes, cause, position, singles: BTreeMap::new() });
 }
 

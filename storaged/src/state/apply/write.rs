@@ -15,6 +15,7 @@ use mareedb_ipc::wire::stable::expiry::Expiry;
 use mareedb_ipc::wire::stable::local_query::ChangeKind;
 use mareedb_planted::planted;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 /// Limits on the keys that one entry deletes or expires without naming them individually.
 #[derive(Default)]
@@ -100,14 +101,30 @@ impl WriteSet {
         self.writes.is_empty()
     }
 
-    fn last_position_of(&mut self, key: &[u8]) -> Option<usize> {
+    fn update_index(&mut self) {
         let first = std::mem::replace(&mut self.indexed, self.writes.len());
         self.keys.extend(self.writes[first..].iter().map(|write| write.key.clone()).zip(first..));
+    }
+
+    fn last_position_of(&mut self, key: &[u8]) -> Option<usize> {
+        self.update_index();
         self.keys.get(key).copied()
     }
 
     pub(super) fn contains(&mut self, key: &[u8]) -> bool {
         self.last_position_of(key).is_some()
+    }
+
+    /// Returns the number of written keys in `[start, end)`. An empty `end` means no upper bound.
+    pub(super) fn count_in(&mut self, start: &[u8], end: &[u8]) -> usize {
+        self.update_index();
+        let from_start = self.keys.range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
+        from_start.take_while(|(key, _)| end.is_empty() || &key[..] < end).count()
+    }
+
+    /// Returns the size of the versions that the entry has replaced or deleted.
+    pub(super) fn superseded_bytes(&self) -> usize {
+        self.superseded_bytes
     }
 
     /// Marks a key's last write, which has written `version`, as an interim one. Returns its delta, which the next
@@ -131,7 +148,7 @@ impl WriteSet {
         self.limits.keys.saturating_sub(self.writes.len())
     }
 
-    /// Returns whether further deletes should be bulk deletes. This does not affect any outcome.
+    /// Returns whether further deletes should be bulk deletes. This decides how their work is counted (WORK-1).
     pub(super) fn is_large(&self) -> bool {
         self.writes.len() >= if cfg!(test) { 4 } else { 4096 } || self.key_bytes + self.superseded_bytes >= 4 << 20
     }

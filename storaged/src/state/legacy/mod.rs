@@ -1,4 +1,4 @@
-//! The rules that format levels 0 to 4 had instead of today's (docs/formats/state.md).
+//! The rules that format levels 0 to 5 had instead of today's (docs/formats/state.md).
 //!
 //! They cannot be deleted. A new node replays its log from level 0, and the first BFT block has level 3. Leaves, seals
 //! and receipts hash the outcomes, so an entry must keep the exact effect that it had when it was committed (DET-1).
@@ -7,6 +7,7 @@
 //! this module and the decoders of stored data compare levels.
 
 mod before_level_5;
+mod before_level_6;
 mod etcd_at_level_4;
 
 use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, MIN_LEVEL, MONOTONIC_LEVEL, PARTITION_LEVEL, WATCH_LEVEL};

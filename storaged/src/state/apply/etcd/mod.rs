@@ -6,6 +6,7 @@
 mod import;
 mod leases;
 mod steps;
+pub(super) mod work;
 
 use super::batch::Batch;
 use super::txn::Abort;

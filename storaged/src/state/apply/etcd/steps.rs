@@ -5,7 +5,10 @@
 //!
 //! A request may both put and delete a key. Its steps and watches see each change, but a key has only one version per
 //! revision, so the history gets only the last.
+//!
+//! WORK-1: every key that a step visits is counted as [`Work`].
 
+use super::work::{SCANNED_VALUE_BYTES_MAX, Work};
 use super::{Failure, at_next_revision, check_revision, leases};
 use crate::state::apply::batch::Batch;
 use crate::state::apply::txn::ranges::{self, DELETE_BATCH_SIZE, SCAN_BYTES_MAX, SCAN_KEYS_MAX};
@@ -50,9 +53,10 @@ pub(super) fn execute(
     is_packed: bool,
     context: &ApplyContext,
 ) -> Result<Vec<(usize, StepResult)>, Failure> {
-    let mut budget = Budget { legacy: batch.state.legacy(), ..Budget::default() };
+    let legacy = batch.state.legacy();
+    let mut budget = Budget { legacy, work: Work::new(legacy), ..Budget::default() };
     let mut results = select(batch, steps, is_packed, &mut budget)?;
-    check(batch, results.iter().map(|(index, _)| &steps[*index]), restriction)?;
+    check(batch, results.iter().map(|(index, _)| &steps[*index]), restriction, &mut budget.work)?;
     let (quota, before) = (context.rules.quota_bytes, batch.state.data_bytes);
     let run_all = |batch: &mut Batch| {
         batch.written.unheld = (!budget.legacy.holds_etcd_values_in_memory()).then(Vec::new);
@@ -88,6 +92,7 @@ fn atomically(batch: &mut Batch, run: impl FnOnce(&mut Batch) -> Result<(), Fail
 #[derive(Default)]
 struct Budget {
     legacy: Legacy,
+    work: Work,
     scanned_keys: usize,
     scanned_bytes: usize,
     /// Size of the outcome, which is stored.
@@ -120,12 +125,16 @@ impl Budget {
         !self.legacy.rejects_large_etcd_outcomes() && self.result_bytes + bytes > OUTCOME_BYTES_MAX
     }
 
-    /// Reads an item and counts it as scanned. Also returns the length of its value.
-    fn load(&mut self, batch: &Batch, stored: &Stored, keys_only: bool) -> Result<(Item, usize), Failure> {
+    /// Reads an item of `span` and counts it as scanned. Also returns the length of its value.
+    fn load(&mut self, batch: &Batch, span: &Span, stored: &Stored, keys_only: bool) -> Result<(Item, usize), Failure> {
         let (item, value_bytes) = stored.load(batch.base(), keys_only)?;
         self.scanned_keys += 1;
         self.scanned_bytes += item.bytes() - item.value.len() + value_bytes;
         self.check()?;
+        self.work.add_reads(1)?;
+        let is_whole = !keys_only || span.single_key().is_some();
+        let read_bytes = if is_whole { value_bytes } else { value_bytes.min(SCANNED_VALUE_BYTES_MAX) };
+        self.work.add_bytes(item.key.len() + read_bytes)?;
         Ok((item, value_bytes))
     }
 
@@ -141,16 +150,23 @@ fn get(batch: &Batch, key: &[u8]) -> Result<Option<Item>, StoreError> {
 }
 
 /// Visits the versions of a span until `visit` returns `false`. Keys that a bulk delete will remove count as deleted.
-fn scan(batch: &Batch, span: &Span, mut visit: impl FnMut(Stored) -> Result<bool, Failure>) -> Result<(), Failure> {
+fn scan(
+    batch: &Batch,
+    span: &Span,
+    budget: &mut Budget,
+    mut visit: impl FnMut(Stored, &mut Budget) -> Result<bool, Failure>,
+) -> Result<(), Failure> {
     let has_long_keys = !batch.state.legacy().limits_etcd_key_length();
     if span.start.len().max(span.end.len()) > keys::bound_bytes_max(has_long_keys) {
         return Err(Rejection::TooLarge.into());
     }
     let mut result = Ok(true);
     let mut visit_live = |stored: Stored| {
-        if !batch.written.bulk.covers(&stored.key) || stored.revision()? == batch.state.clock {
-            result = visit(stored);
-        }
+        result = if !batch.written.bulk.covers(&stored.key) || stored.revision()? == batch.state.clock {
+            visit(stored, budget)
+        } else {
+            budget.work.add_reads(1).map(|()| true)
+        };
         Ok(matches!(result, Ok(true)))
     };
     match span.single_key().map(|key| keys::current(key)) {
@@ -202,8 +218,8 @@ fn all_hold(batch: &Batch, conditions: &[Condition], budget: &mut Budget) -> Res
     for condition in conditions {
         let mut holds = condition.holds(None);
         let keys_only = !matches!(condition.operand, Operand::Value(_));
-        scan(batch, &condition.span, |stored| {
-            holds = condition.holds(Some(&budget.load(batch, &stored, keys_only)?.0));
+        scan(batch, &condition.span, budget, |stored, budget| {
+            holds = condition.holds(Some(&budget.load(batch, &condition.span, &stored, keys_only)?.0));
             Ok(holds)
         })?;
         if !holds {
@@ -218,6 +234,7 @@ fn check<'a>(
     batch: &Batch,
     steps: impl ExactSizeIterator<Item = &'a Step> + Clone,
     restriction: Option<&Restriction>,
+    work: &mut Work,
 ) -> Result<(), Failure> {
     let is_transaction = steps.len() > 1;
     for step in steps.clone() {
@@ -227,8 +244,8 @@ fn check<'a>(
         {
             return Err(Abort::invalid(reason).into());
         }
-        if is_transaction && (value.is_none() || lease.is_none()) && get(batch, key)?.is_none() {
-            return Err(Rejection::KeyNotFound.into());
+        if is_transaction && (value.is_none() || lease.is_none()) {
+            work.add_bytes(get(batch, key)?.ok_or(Rejection::KeyNotFound)?.value.len())?;
         }
         if let Some(lease @ 1..) = lease {
             leases::usable(batch, *lease, restriction)?;
@@ -243,6 +260,15 @@ fn check<'a>(
 }
 
 fn run(batch: &mut Batch, step: &Step, budget: &mut Budget) -> Result<StepResult, Failure> {
+    let span = match step {
+        Step::Range(selection) => Some(&selection.span),
+        Step::Delete { span, .. } => Some(span),
+        _ => None,
+    };
+    // A scan has to skip the keys that earlier steps have deleted.
+    if let Some(span) = span.filter(|span| span.single_key().is_none()) {
+        budget.work.add_reads(batch.written.count_in(&span.start, &span.end))?;
+    }
     let mut result = match step {
         Step::If { .. } | Step::Skip(_) | Step::Historical { .. } => StepResult::Keys(Selected::default()),
         Step::Range(selection) => range(batch, selection, budget)?,
@@ -273,9 +299,9 @@ fn range(batch: &Batch, selection: &Selection, budget: &mut Budget) -> Result<St
     let returns_all = selection.limit.min(selection.candidates) == u64::MAX
         && [selection.created, selection.modified] == [(0, i64::MAX); 2];
     let mut selector = Some(Selector::new(selection));
-    scan(batch, &selection.span, |stored| {
+    scan(batch, &selection.span, budget, |stored, budget| {
         let needs_value = selector.as_ref().is_some_and(|it| it.wanted() > 0 && it.needs_values());
-        let (item, value_bytes) = budget.load(batch, &stored, !needs_value)?;
+        let (item, value_bytes) = budget.load(batch, &selection.span, &stored, !needs_value)?;
         if returns_all {
             budget.add_response(item.key.len() + if selection.keys_only { 0 } else { value_bytes })?;
         }
@@ -320,6 +346,7 @@ fn put(
     let lease = lease.or(old.as_ref().map(lease_of)).ok_or(Rejection::KeyNotFound)?;
     let expiry = (lease != 0).then(|| Box::new(Expiry { lease, ..Expiry::default() }));
     budget.copied_bytes += if is_copy { value.len() } else { 0 };
+    let superseded_bytes = batch.written.superseded_bytes();
     if is_deleted {
         write::put_deleted(batch, key, value, expiry)?;
     } else if is_copy && budget.copied_bytes > COPIED_BYTES_HELD {
@@ -327,6 +354,7 @@ fn put(
     } else {
         write::put(batch, key, value, expiry, Cause::Request)?;
     }
+    budget.work.add_bytes(batch.written.superseded_bytes() - superseded_bytes)?;
     Ok(Selected { items: old.filter(|_| previous).into_iter().collect(), count: 1, more: false })
 }
 
@@ -337,6 +365,8 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -
         let is_returned = previous && !budget.defers(items_bytes);
         let (item, value_bytes) = stored.load(batch.base(), !is_returned)?;
         let bytes = item.key.len() + value_bytes;
+        budget.work.add_deletion()?;
+        budget.work.add_bytes(bytes)?;
         if item.mod_revision == batch.state.clock {
             if budget.legacy.rejects_second_change_of_etcd_key() {
                 return Err(Rejection::DuplicateKey.into());
@@ -365,8 +395,9 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -
     let mut next = Some(span.start.clone());
     'keys: while let Some(start) = next.take() {
         let (mut found, mut found_bytes) = (Vec::new(), 0);
-        scan(batch, &Span { start, end: span.end.clone() }, |stored| {
-            found_bytes += stored.scanned_bytes();
+        scan(batch, &Span { start, end: span.end.clone() }, budget, |stored, _| {
+            // DET-1: the size in the tree depends on how entries were batched, and where a fetch ends affects the work.
+            found_bytes += stored.key.len() + stored.version_bytes();
             let is_full = found.len() + 1 == DELETE_BATCH_SIZE || found_bytes >= FETCHED_BYTES_MAX;
             next = (is_full || keys::is_long_tree_key(&stored.key)).then(|| stored.key.clone());
             found.push(stored);
@@ -377,7 +408,7 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -
                 let rest = Span { start: stored.key, end: span.end.clone() };
                 // A bulk delete skips the keys that the request has put.
                 let mut own = Vec::new();
-                scan(batch, &rest, |stored| {
+                scan(batch, &rest, budget, |stored, budget| {
                     let bytes = record(batch, &stored, budget)?;
                     if stored.revision()? == batch.state.clock {
                         own.push(stored);

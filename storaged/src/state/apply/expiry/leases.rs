@@ -3,6 +3,7 @@
 use super::clock::{due_after, lease_end_ms, record_interruption};
 use super::due_keys::{Progress, add_due, expire_key, remove_due};
 use crate::state::apply::batch::Batch;
+use crate::state::apply::etcd::work;
 use crate::state::apply::two_phase::conflicts;
 use crate::state::apply::txn::Abort;
 use crate::state::apply::write::Cause;
@@ -282,16 +283,22 @@ fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, St
     unschedule_check(batch, id, &lease);
     let mut from = keys::leased(id, b"");
     let to = after_prefix(&from);
+    let is_bulk = batch.state.etcd.is_some() && !batch.state.legacy().limits_etcd_deletes();
     'keys: loop {
         let mut attached = batch.range(from, to.clone(), LEASE_KEYS_BATCH_SIZE)?;
         for (pair, _) in &attached {
-            if batch.state.etcd.is_some() && !batch.state.legacy().limits_etcd_deletes() && batch.written.is_large() {
-                bulk_delete::add_lease(batch, id, cause);
-                break 'keys;
-            }
-            let key =
-                keys::parse_leased(pair).ok_or_else(|| StoreError::Damaged("invalid key in the lease index".into()))?;
-            let progress = expire_key(batch, key, (cause, ended_at), |expiry| expiry.lease == id)?;
+            let progress = if is_bulk && batch.written.is_large() {
+                let end = first_key_beyond_entry(batch, id)?;
+                bulk_delete::add_lease(batch, id, end.as_deref(), cause);
+                if end.is_none() {
+                    break 'keys;
+                }
+                Progress::Deferred
+            } else {
+                let key = keys::parse_leased(pair);
+                let key = key.ok_or_else(|| StoreError::Damaged("invalid key in the lease index".into()))?;
+                expire_key(batch, key, (cause, ended_at), |expiry| expiry.lease == id)?
+            };
             if progress != Progress::Done {
                 if ended_at.is_none()
                     && batch.state.etcd.is_none()
@@ -333,19 +340,42 @@ pub(in crate::state::apply) fn history_fits(
     bytes_max: Option<u64>,
 ) -> Result<bool, StoreError> {
     let Some(bytes_max) = bytes_max else { return Ok(true) };
-    let (all, mut bytes) = (keys::leased(id, b""), 0);
+    let mut bytes = 0;
+    visit_sizes(batch, id, |key, value_bytes| {
+        bytes += history_bytes(key, value_bytes);
+        bytes <= bytes_max
+    })?;
+    Ok(bytes <= bytes_max)
+}
+
+/// WORK-1: returns the first key of an etcd lease that the next entry has to delete, if this one cannot delete all.
+fn first_key_beyond_entry(batch: &Batch, id: u64) -> Result<Option<Vec<u8>>, StoreError> {
+    planted!(WorkUnbounded => return Ok(None));
+    if batch.state.legacy().has_unbounded_etcd_entries() {
+        return Ok(None);
+    }
+    let (mut count, mut bytes, mut first) = (batch.written.writes.len() as u64, 0, None);
+    visit_sizes(batch, id, |key, value_bytes| {
+        (count, bytes) = (count + 1, bytes + key.len() as u64 + value_bytes);
+        first = (count > work::DELETED_KEYS_MAX || bytes > work::BYTES_MAX).then(|| key.to_vec());
+        first.is_none()
+    })?;
+    Ok(first)
+}
+
+/// Visits each key of a lease with the length of its value, until `visit` returns `false`.
+fn visit_sizes(batch: &Batch, id: u64, mut visit: impl FnMut(&[u8], u64) -> bool) -> Result<(), StoreError> {
+    let all = keys::leased(id, b"");
     batch.scan(all.clone(), after_prefix(&all), |pair, _| {
-        let key = &pair[all.len()..];
+        let (key, mut value_bytes) = (&pair[all.len()..], 0);
         let current = keys::current(key);
         // Only the value's length is needed, which its pointer records.
         batch.scan_stored(current.clone(), Bound::Included(current), |current, raw| {
-            let (_, value_bytes) = Stored::current((current, raw)).load(batch.base(), true)?;
-            bytes += history_bytes(key, value_bytes as u64);
+            (_, value_bytes) = Stored::current((current, raw)).load(batch.base(), true)?;
             Ok(false)
         })?;
-        Ok(bytes <= bytes_max)
-    })?;
-    Ok(bytes <= bytes_max)
+        Ok(visit(key, value_bytes as u64))
+    })
 }
 
 /// Returns whether a lease is due to expire, but the history of its keys exceeds the limit.

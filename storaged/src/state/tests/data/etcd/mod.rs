@@ -2,6 +2,7 @@
 
 mod long_keys;
 mod scale;
+mod work;
 
 use super::*;
 use mareedb_ipc::wire::ETCD_GROUP;

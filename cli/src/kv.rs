@@ -97,6 +97,7 @@ impl Put {
             on_expiry: (self.on_expiry_key.is_some() || self.on_expiry_value.is_some()).then(|| v1::OnExpiry {
                 key: bytes_of(self.on_expiry_key.as_ref().unwrap_or(&self.key)),
                 value: self.on_expiry_value.as_ref().map(bytes_of),
+                put_back: false,
             }),
         };
         let response = connection

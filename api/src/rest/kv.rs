@@ -54,17 +54,21 @@ pub struct OnExpiry {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "schema::Bytes")]
     pub value: Option<String>,
+    /// If the key exists, writes KEY~REVISION instead of overwriting it. Cannot be combined with `value`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schemars(with = "schema::Flag")]
+    pub put_back: bool,
 }
 
 impl OnExpiry {
     fn from_proto(put: &v1::OnExpiry, encoding: Encoding) -> Result<Self, TextError> {
         let value = put.value.as_ref().map(|value| encoding.write(value));
-        Ok(OnExpiry { key: encoding.write(&put.key)?, value: value.transpose()? })
+        Ok(OnExpiry { key: encoding.write(&put.key)?, value: value.transpose()?, put_back: put.put_back })
     }
 
     pub(super) fn to_proto(&self, encoding: Encoding) -> Result<v1::OnExpiry, TextError> {
         let value = self.value.as_ref().map(|value| encoding.read(value));
-        Ok(v1::OnExpiry { key: encoding.read(&self.key)?, value: value.transpose()? })
+        Ok(v1::OnExpiry { key: encoding.read(&self.key)?, value: value.transpose()?, put_back: self.put_back })
     }
 }
 

@@ -158,7 +158,8 @@ pub struct TakeOp {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "schema::Integer")]
     pub lease: Option<Decimal>,
-    /// Restores the value under the original key when the moved key expires.
+    /// Restores the value under the original key when the moved key expires. Neither the move nor the return
+    /// overwrites a key: ~REVISION is appended to a name that is in use.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schemars(with = "schema::Flag")]
     pub put_back: bool,

@@ -5,7 +5,7 @@ use super::*;
 use bytes::Bytes;
 use mareedb_api::v1;
 use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Move, Op, Order, Take, Txn};
-use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
+use mareedb_ipc::wire::stable::expiry::{ExpiryValue, KeyLifetime, OnExpiry};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use std::net::IpAddr;
@@ -76,7 +76,7 @@ fn operation() -> impl Strategy<Value = (Op, Vec<(Vec<Bytes>, bool)>)> {
             1 => (Op::Put { key, value }, vec![(one, true)]),
             2 => (Op::Delete { key }, vec![(one, true)]),
             3 => {
-                let on_expiry = Some(Box::new(OnExpiry { key: second.clone(), value: None }));
+                let on_expiry = Some(Box::new(OnExpiry { key: second.clone(), value: ExpiryValue::Own }));
                 (
                     Op::PutExpiring { key, value, lifetime: KeyLifetime::Ttl(1), on_expiry },
                     vec![(one, true), (vec![second], true)],

@@ -76,7 +76,7 @@ pub(super) async fn put_key(app: &App, caller: &Caller, params: Params, request:
         let (ttl_ms, lease) = (params.positive("ttl_ms")?, params.positive("lease")?);
         let on_expiry = match (params.bytes("on_expiry_key"), params.bytes("on_expiry_value")) {
             (None, None) => None,
-            (key, value) => Some(v1::OnExpiry { key: key.map_or_else(|| key_of(&uri), Ok)?, value }),
+            (key, value) => Some(v1::OnExpiry { key: key.map_or_else(|| key_of(&uri), Ok)?, value, put_back: false }),
         };
         params.finish()?;
         let condition = condition(&headers)?;

@@ -3,6 +3,7 @@
 //! A partition reports a key whose `on_expiry` put writes to another partition for as long as it is due, so any node
 //! may expire it, and repeat that.
 
+use super::put_back::{UsedNames, require_absent_targets};
 use super::{AttemptError, Router};
 use bytes::Bytes;
 use futures::StreamExt;
@@ -41,7 +42,7 @@ pub(super) fn expiry_of(items: &[Item], closed_leases: &[u64], ending: &Ending) 
         if let Some(put) = item.expiry.as_ref().and_then(|expiry| expiry.on_expiry.as_ref())
             && (put.key == item.key || targets.insert(&put.key))
         {
-            writes.insert(&put.key, Some(put.value.as_ref().unwrap_or(&item.value)));
+            writes.insert(&put.key, Some(put.value.given().unwrap_or(&item.value)));
         }
     }
     let is_unchanged = |item: &Item| Compare {
@@ -55,8 +56,10 @@ pub(super) fn expiry_of(items: &[Item], closed_leases: &[u64], ending: &Ending) 
     };
     let with_puts = items.iter().filter(|item| item.expiry.as_ref().is_some_and(|expiry| expiry.on_expiry.is_some()));
     let (compare, success) = (with_puts.map(is_unchanged).collect(), writes.into_iter().map(write).collect());
+    let mut txn = Txn { compare, success, failure: Vec::new() };
+    require_absent_targets(&mut txn, items);
     Transaction {
-        txn: Txn { compare, success, failure: Vec::new() },
+        txn,
         by: if let Ending::RevokedBy(user) = ending { user.clone() } else { String::new() },
         is_expiry: *ending == Ending::Expired,
         ignores_quota: true,
@@ -74,8 +77,15 @@ impl Router {
     }
 
     async fn expire_item(&self, item: Item, deadline: Instant) -> Result<(), ApiError> {
-        let transaction = expiry_of(&[item], &[], &Ending::Expired);
-        self.run_background_expiry(&transaction, deadline).await.map(drop)
+        let (mut items, mut used) = ([item], UsedNames::default());
+        loop {
+            used.avoid(&mut items);
+            let transaction = expiry_of(&items, &[], &Ending::Expired);
+            let result = self.run_background_expiry(&transaction, deadline).await?;
+            if result.succeeded || !used.add_from(&transaction.txn, &result.results) {
+                return Ok(());
+            }
+        }
     }
 
     /// PART-9: a caller that has other keys to expire does not wait for a target's partition, but comes back later.

@@ -114,6 +114,12 @@ impl Router {
             query.min_index = self.fetch_read_index(group).await?;
         }
         let node = match lacks_data {
+            false
+                if fresh == ReadConsistency::Local
+                    && let Some((node, _)) = self.survivor_of(group) =>
+            {
+                Some(node)
+            }
             false => self.replica_node(group)?,
             true => match self.leader_of(group)? {
                 Leader::Remote(leader, _) => Some(leader),

@@ -216,8 +216,9 @@ impl Router {
             return Err(AttemptError::Final(super::outdated()));
         }
         let (group, epoch, revision) = (partition.group, partition.range.epoch, query.revision());
-        // Without a local replica, the leader serves the read.
-        let freshness = if is_local { freshness } else { Freshness::Linearizable };
+        // Without a local replica, the leader serves the read. If there is none, any replica can serve a stale one.
+        let has_replica = is_local || (freshness == Freshness::Stale && self.survivor_of(group).is_some());
+        let freshness = if has_replica { freshness } else { Freshness::Linearizable };
         let awaits_revision = awaits_revision && is_local;
         trace.set_route(group, None);
         let read = || ReadRequest { group, epoch, min_index: 0, query: query.clone() };
@@ -251,8 +252,7 @@ impl Router {
             return Ok(self.calls.read_when_applied(read, deadline).await);
         }
         if freshness == Freshness::Stale {
-            trace.enter(Hop::Read, None, std::time::Instant::now());
-            return Ok(self.calls.read(read, deadline).await);
+            return self.read_stale(trace, read, deadline).await;
         }
         let (group, max_age) = (read.group, freshness.max_age());
         if let Some(max_age) = max_age

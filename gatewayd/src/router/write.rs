@@ -149,7 +149,7 @@ impl Router {
     async fn write_across(&self, write: &Write<'_>, deadline: Instant) -> Result<TxnResult, ApiError> {
         let (txn, by, idempotency) = (Txn::clone(write.txn), write.by.to_owned(), write.idempotency.clone());
         self.check_command(encoded_len(&txn), &txn).map_err(AttemptError::into_api_error)?;
-        let transaction = Transaction { txn, by, idempotency, ..Transaction::default() };
+        let transaction = Transaction { txn, by, idempotency, keeps_jobs: self.keeps_jobs(), ..Transaction::default() };
         let allow_retry = || self.allow_retry(write, deadline);
         let result = self.transact_across(write.operation, &transaction, allow_retry, deadline).await?;
         self.on_written(write, self.partition_of(&home_key(write.txn)).group, &result);

@@ -205,7 +205,7 @@ fn deny_call(router: &Router, (caller, has_tls): (&NodeIdentity, bool), call: &C
         Call::Propose { .. } | Call::ProposeSoon { .. } | Call::Command(_) => {
             Reply::Proposed(Err(ConsensusError::NotReady))
         }
-        Call::Read(_) => Reply::Read(Err(ConsensusError::NotReady)),
+        Call::Read(_) | Call::ReadStale(_) => Reply::Read(Err(ConsensusError::NotReady)),
         Call::ReadIndex { .. } | Call::Close { .. } => Reply::Index(Err(ConsensusError::NotReady)),
         Call::LocalQuery { .. } => Reply::LocalQuery(Err(ConsensusError::NotReady)),
         Call::Chain { .. } => {
@@ -328,7 +328,7 @@ fn complete(call: Call, large: &mut Bytes) -> Option<Call> {
 
 /// Serves a call, but rejects a read if there is no capacity for its reply.
 async fn serve_call(router: &Router, backlog: &ReplyBacklog, call: Call, until: Instant) -> Reply {
-    if matches!(call, Call::Read(_)) && backlog.is_full() {
+    if matches!(call, Call::Read(_) | Call::ReadStale(_)) && backlog.is_full() {
         return Reply::Read(Err(ConsensusError::Overloaded));
     }
     if matches!(call, Call::LocalQuery { .. }) && backlog.is_full() {
@@ -356,6 +356,7 @@ async fn execute(router: &Router, call: Call, until: Instant) -> Reply {
             Reply::Proposed(Err(ConsensusError::Rejected(reason.into())))
         }
         Call::Read(read) => Reply::Read(router.read_as_leader(read, until).await).truncate_to_frame(),
+        Call::ReadStale(read) => Reply::Read(router.read_as_survivor(read, until).await).truncate_to_frame(),
         Call::ReadIndex { group } => Reply::Index(router.calls().read_index(group).await),
         Call::Close { group, revision } => Reply::Index(router.calls().close(group, revision).await),
         Call::LocalQuery { query, waits } => {

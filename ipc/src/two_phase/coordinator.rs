@@ -87,7 +87,8 @@ impl<'a> Coordinator<'a> {
             partitions.truncate(PARTICIPANTS_MAX);
         }
         let (home, count) = (plan::position(&partitions, &plan::home_key(&transaction.txn)), partitions.len());
-        let (holders, progress) = (BTreeSet::new(), Progress::default());
+        let used_names = transaction.keeps_jobs.then(BTreeSet::new);
+        let (holders, progress) = (BTreeSet::new(), Progress { used_names, ..Progress::default() });
         let attempt = Attempt { transaction, id, acquisition, times_late, partitions, home, holders, progress };
         let (state, step) =
             if count > PARTICIPANTS_MAX { attempt.end(End::TooManyPartitions(count)) } else { attempt.start_pass() };
@@ -264,7 +265,7 @@ impl Attempt<'_> {
         let ops = plan::branches(&self.transaction.txn)[branch].iter().enumerate();
         let results = ops.zip(merged).map(|((index, op), result)| match (op, result) {
             (Op::Take(take), _) if let Some(item) = self.progress.taken.get(&index) => {
-                let moved_to = item.as_ref().and_then(|item| plan::destination(take, item));
+                let moved_to = item.as_ref().and_then(|item| plan::destination(take, item, &self.progress));
                 OpResult::Take { item: item.clone(), moved_to }
             }
             (Op::DeleteRange { end, in_parts: true, .. }, Some(OpResult::DeleteRange { deleted, next: None })) => {

@@ -4,7 +4,7 @@
 //! A part's ranges may be far larger than what remains of them after the merge. A pass therefore keeps the results that
 //! fit, and leaves the others to the next one.
 
-use super::plan::{Part, Progress, Role, branches, is_read};
+use super::plan::{Part, Progress, Role, branches, destination, is_read};
 use crate::wire::stable::command::{Item, Op, OpResult, Order, Outcome, Txn};
 use crate::wire::stable::expiry::Expiry;
 use crate::wire::stable::two_phase::{Branch, Held};
@@ -43,6 +43,8 @@ pub(super) struct MergedBranch {
     pub(super) is_omitted: bool,
     /// If the results were too large, the index from which they are missing.
     pub(super) cut_at: Option<usize>,
+    /// The takes whose jobs need another name, by index.
+    renamed: Vec<usize>,
     /// The items whose values did not fit, each as the index of its range and its key.
     stubs: Vec<(usize, Bytes)>,
 }
@@ -93,6 +95,14 @@ impl MergedBranch {
     /// Moves the complete reads of `ops`, and what the takes across a boundary find, into `progress`. Stops at the
     /// first take that changes the parts, because the later results depend on it.
     pub(super) fn learn(&mut self, ops: &[Op], progress: &mut Progress) -> Learned {
+        if let Some(index) = self.renamed.iter().min()
+            && let (Op::Take(take), Some(Some(item))) = (&ops[*index], progress.taken.get(index))
+            && let Some(used) = destination(take, item, progress)
+            && progress.used_names.get_or_insert_default().insert(used)
+        {
+            // The results that follow the take have seen the job under the wrong name.
+            return Learned::Something;
+        }
         if self.is_omitted {
             return Learned::Something;
         }
@@ -146,7 +156,7 @@ impl MergedBranch {
             usable += 1;
         }
         let first_missing = roles.iter().skip(usable).find_map(|role| match role {
-            Role::Result(index) | Role::DeletedDestination(index) => Some(*index),
+            Role::Result(index) | Role::DeletedDestination(index) | Role::JobName(index) => Some(*index),
             Role::Hidden | Role::Collision => None,
         });
         self.cut(first_missing.unwrap_or(self.results.len()));
@@ -182,7 +192,8 @@ impl MergedBranch {
                         .push((group, Outcome::Invalid { message: "a key is written twice".into() }));
                 }
                 (Role::DeletedDestination(index), _) => self.results[index] = Some(OpResult::Delete { deleted: false }),
-                (Role::Collision | Role::Hidden, _) => {}
+                (Role::JobName(index), OpResult::Count { count: 1.. }) => self.renamed.push(index),
+                (Role::Collision | Role::Hidden | Role::JobName(_), _) => {}
             }
         }
     }

@@ -34,6 +34,8 @@ pub struct Transaction {
     pub is_expiry: bool,
     /// Whether the quota and the free disk space are ignored, as they are for the `on_expiry` put of a key.
     pub ignores_quota: bool,
+    /// Whether a take with `put_back` renames a job rather than overwrite another, as it does from format level 6.
+    pub keeps_jobs: bool,
     /// The closed leases that end with the `success` branch. The transaction must have a part in the first partition.
     pub ends_leases: Vec<u64>,
     /// The closed leases whose keys the `success` branch expires, in ascending order. Its deletes spare other keys.

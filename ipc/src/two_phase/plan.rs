@@ -6,10 +6,11 @@
 
 use crate::wire::GroupId;
 use crate::wire::stable::command::{Item, Move, Op, OpResult, Take, Txn};
-use crate::wire::stable::expiry::{KeyLifetime, OnExpiry};
+use crate::wire::stable::expiry::{ExpiryValue, KeyLifetime, OnExpiry, renamed};
 use crate::wire::stable::log::KeyRange;
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use mareedb_planted::planted;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A partition, as the coordinator's node knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +36,8 @@ pub(super) struct Progress {
     /// Whether every take is treated as if it crossed a boundary. Then only reads have large results, and each pass
     /// completes at least one of them.
     pub(super) divides_takes: bool,
+    /// The destinations of jobs that exist already, or `None` if a job may overwrite its destination.
+    pub(super) used_names: Option<BTreeSet<Bytes>>,
 }
 
 impl Progress {
@@ -55,6 +58,8 @@ pub(super) enum Role {
     Collision,
     /// Like `Collision`, but replaces the client's delete with this index. Deleting an absent key is not a write.
     DeletedDestination(usize),
+    /// It counts the destination of the take with this index. If that key exists, the job needs another name (TAKE-1).
+    JobName(usize),
 }
 
 /// One partition's share of a transaction.
@@ -117,15 +122,21 @@ pub fn extent(txn: &Txn) -> Vec<(Bytes, Bytes)> {
 }
 
 /// Returns the key to which a take moves an item.
-pub(super) fn destination(take: &Take, item: &Item) -> Option<Bytes> {
+pub(super) fn destination(take: &Take, item: &Item, progress: &Progress) -> Option<Bytes> {
     let rest = item.key.get(take.start.len()..).unwrap_or_default();
-    Some([&take.to.as_ref()?.prefix[..], rest].concat().into())
+    let to = take.to.as_ref()?;
+    let mut key = Bytes::from([&to.prefix[..], rest].concat());
+    planted!(TakeOverwritesJob => return Some(key));
+    while to.puts_back && progress.used_names.as_ref().is_some_and(|used| used.contains(&key)) {
+        key = renamed(&key, item.mod_revision);
+    }
+    Some(key)
 }
 
 /// Returns whether one of the `ops` after `index` is a take that is known to move its item to `key`.
 fn is_later_destination(key: &Bytes, ops: &[Op], index: usize, progress: &Progress) -> bool {
     progress.taken.range(index..).any(|(at, item)| match (&ops[*at], item) {
-        (Op::Take(take), Some(item)) => destination(take, item).as_ref() == Some(key),
+        (Op::Take(take), Some(item)) => destination(take, item, progress).as_ref() == Some(key),
         _ => false,
     })
 }
@@ -153,7 +164,7 @@ pub(super) fn divide(txn: &Txn, partitions: &[Partition], progress: &Progress) -
             divides_takes |= matches!(op, Op::Take(take) if !division.is_in_one_partition(take));
             match op {
                 Op::Take(take) if divides_takes => match progress.taken.get(&index) {
-                    Some(Some(item)) => division.add_move(take, item, &ops[..index]),
+                    Some(Some(item)) => division.add_move(take, item, &ops[..index], progress),
                     Some(None) => division.add_lease_check(take),
                     None => {
                         division.add_candidates(take, role, std::mem::take(&mut is_next_take));
@@ -243,9 +254,9 @@ impl Division<'_> {
     }
 
     /// Deletes the item that a take has found, and writes it to its destination.
-    fn add_move(&mut self, take: &Take, item: &Item, earlier: &[Op]) {
+    fn add_move(&mut self, take: &Take, item: &Item, earlier: &[Op], progress: &Progress) {
         self.add(Op::Delete { key: item.key.clone() }, Role::Hidden);
-        let Some((to, key)) = take.to.as_ref().zip(destination(take, item)) else { return };
+        let Some((to, key)) = take.to.as_ref().zip(destination(take, item, progress)) else { return };
         let at = position(self.partitions, &key);
         self.parts[at].adds_data |= at != position(self.partitions, &item.key);
         // A range deletion spares a key that a later put names, but not the destination of a take.
@@ -256,11 +267,17 @@ impl Division<'_> {
         if earlier.iter().any(deletes_key) {
             self.add(Op::Get { key: key.clone() }, Role::Collision);
         }
+        let keeps_jobs = to.puts_back && progress.used_names.is_some();
+        if keeps_jobs {
+            let (start, end) = key_as_range(&key);
+            self.add(Op::Count { start, end }, Role::JobName(earlier.len()));
+        }
         let value = item.value.clone();
         let put = match to.lifetime {
             None => Op::Put { key, value },
             Some(lifetime) => {
-                let on_expiry = to.puts_back.then(|| Box::new(OnExpiry { key: item.key.clone(), value: None }));
+                let returned = if keeps_jobs { ExpiryValue::PutBack } else { ExpiryValue::Own };
+                let on_expiry = to.puts_back.then(|| Box::new(OnExpiry { key: item.key.clone(), value: returned }));
                 Op::PutExpiring { key, value, lifetime, on_expiry }
             }
         };

@@ -3,7 +3,7 @@
 use super::*;
 use crate::once::Failure;
 use crate::wire::stable::command::{Compare, CompareOp, CompareTarget, Item, Move, Op, OpResult, Order, Take};
-use crate::wire::stable::expiry::{KeyLifetime, OnExpiry};
+use crate::wire::stable::expiry::{ExpiryValue, KeyLifetime, OnExpiry};
 use crate::wire::stable::log::KeyRange;
 use crate::wire::stable::two_phase::{Branch, Commit, Held, Hold, PENDING, TxnId};
 use crate::wire::{META_GROUP, RandomId, Revision};
@@ -231,7 +231,7 @@ fn a_take_holds_its_range_and_then_moves_the_first_key() {
     let found = vec![range(std::slice::from_ref(&job), false), range(&[], true)];
     let second = holds(respond(&mut coordinator, [(1, held(80, vec![none(), none()])), (2, held(80, found))]));
     assert_eq!(second[&2].part.success[0], Op::Delete { key: "m1".into() });
-    let on_expiry = Some(Box::new(OnExpiry { key: "m1".into(), value: None }));
+    let on_expiry = Some(Box::new(OnExpiry { key: "m1".into(), value: ExpiryValue::Own }));
     assert_eq!(second[&3].part.success, [Op::PutExpiring { key: "x1".into(), value: "v".into(), lifetime, on_expiry }]);
     assert_eq!([1, 2, 3].map(|group| second[&group].replaces), [true, true, false]);
     let deleted = vec![OpResult::Delete { deleted: true }, none()];

@@ -68,7 +68,7 @@ impl Put<'_> {
     /// Writes `value` to `key` when the key of this put expires. If `value` is `None`, the expiring key's value is
     /// used.
     pub fn on_expiry(mut self, key: impl AsRef<[u8]>, value: Option<&[u8]>) -> Self {
-        self.request.on_expiry = Some(v1::OnExpiry { key: bytes(key), value: value.map(bytes) });
+        self.request.on_expiry = Some(v1::OnExpiry { key: bytes(key), value: value.map(bytes), put_back: false });
         self
     }
 

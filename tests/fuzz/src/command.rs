@@ -8,7 +8,7 @@ use mareedb_ipc::wire::stable::command::{
     SCALE_LEVEL, SessionRef, Stamp, Take, Txn, WATCH_LEVEL, encode_command,
 };
 use mareedb_ipc::wire::stable::etcd::{self, EtcdRequest};
-use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
+use mareedb_ipc::wire::stable::expiry::{ExpiryValue, KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::stable::local_query::{ChangesQuery, Detail, Filter, LocalQuery, LocalQueryKind, Position};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
@@ -293,7 +293,7 @@ fn ops_of_level_3() -> Vec<Op> {
         key: key(text),
         value: key("v"),
         lifetime: life,
-        on_expiry: Some(Box::new(OnExpiry { key: key("a"), value: None })),
+        on_expiry: Some(Box::new(OnExpiry { key: key("a"), value: ExpiryValue::Own })),
     };
     let (start, end, order) = (|| key("a"), Bytes::new, Order::Newest);
     let to = Some(Move { prefix: key("t"), lifetime: Some(KeyLifetime::Ttl(ttl_ms)), puts_back: true });

@@ -136,7 +136,7 @@ async fn large_targets_in_another_partition_are_replaced_in_several_revisions() 
     for number in 0..20 {
         let (key, target) = (format!("a/{number}"), format!("z/{number}"));
         client.put(target.clone(), "v".repeat(1 << 20)).await.unwrap();
-        let on_expiry = Some(v1::OnExpiry { key: target.into(), value: Some("expired".into()) });
+        let on_expiry = Some(v1::OnExpiry { key: target.into(), value: Some("expired".into()), put_back: false });
         let put = v1::op::Put { key: key.into(), lease: lease.parse().unwrap(), on_expiry, ..Default::default() };
         txn = txn.then(Op::Put(put));
     }
@@ -186,7 +186,7 @@ async fn restore_8_a_lease_that_was_ending_in_the_backup_has_ended_after_the_res
 }
 
 fn leased_put(key: String, lease: u64, target: Option<&'static str>) -> Op {
-    let on_expiry = target.map(|key| v1::OnExpiry { key: key.into(), value: None });
+    let on_expiry = target.map(|key| v1::OnExpiry { key: key.into(), value: None, put_back: false });
     Op::Put(v1::op::Put { key: key.clone().into(), value: key.into(), ttl_ms: 0, lease, on_expiry })
 }
 

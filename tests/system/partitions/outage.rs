@@ -137,6 +137,11 @@ async fn a_cluster_that_loses_three_of_five_nodes_is_recovered_group_by_group() 
 
     nodes[3..].iter_mut().for_each(|node| node.kill9().unwrap());
     check_other_partitions(&nodes[2]).await;
+    // These nodes have no replica of partition 2.
+    for node in &nodes[..2] {
+        await_output(node, &["get", "n", "--stale"], "kept").await;
+        await_output(node, &["scan", "", "--stale", "--keys-only"], "a\nb\nn\no\n").await;
+    }
     check_shared_lease(&nodes[2], &shared).await;
     await_output(&nodes[2], &["partition", "recover", "meta"], "a majority of the voters").await;
     await_output(&nodes[0], &["partition", "recover", "2"], "partition recover 2 --lost node4,node5").await;

@@ -243,6 +243,41 @@ async fn an_on_expiry_put_reaches_another_partition_at_the_revision_of_the_expir
     assert!(changed == ["+a/1", "-w/1"] && change.expired, "{changed:?}");
 }
 
+/// Queues three jobs under one name while the earlier ones are running, and returns the keys and jobs that result.
+async fn requeue_namesakes(client: &Client, ready: &str, running: &str, with_ttl: bool) -> BTreeSet<(String, String)> {
+    let (name, lease) = (format!("{ready}job"), client.lease(TIMEOUT).await.unwrap());
+    let (ttl_ms, id) = if with_ttl { (4_000, 0) } else { (0, lease.id()) };
+    let (prefix_of_jobs, to) = (ready.to_owned().into(), Some(running.to_owned().into()));
+    let take = v1::op::Take { prefix: prefix_of_jobs, to, ttl_ms, lease: id, put_back: true, ..Default::default() };
+    for job in ["first", "second"] {
+        client.put(&name, job).await.unwrap();
+        let taken = results(client.txn().then(Op::Take(take.clone())).await.unwrap());
+        let [OpResult::Take(v1::op_result::Take { moved_to: Some(key), .. })] = &taken[..] else { panic!("{taken:?}") };
+        assert_eq!(client.get(key).await.unwrap().unwrap().value, job);
+    }
+    client.put(&name, "third").await.unwrap();
+    lease.revoke().await.unwrap();
+    poll_until(async || (client.count(prefix(running)).await.unwrap() == 0).then_some(()).ok_or(running.to_owned()))
+        .await;
+    let jobs = client.list(prefix(ready)).await.unwrap().items;
+    let without_revision = |key: &[u8]| text(&key[ready.len()..]).trim_end_matches(char::is_numeric).to_owned();
+    jobs.iter().map(|job| (without_revision(&job.key), text(&job.value))).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn take_1_jobs_with_the_same_name_do_not_overwrite_each_other() {
+    // In the last two queues, a boundary separates a name from its renamed forms.
+    let testbed = split_at(test_cluster(1, ""), &["e/job0", "f/job0", "m"]).await;
+    let client = client_at(&testbed.cluster.nodes[0]);
+    let queues = [("a/", "A/"), ("b/", "B/"), ("c/", "w/"), ("d/", "x/"), ("e/", "E/"), ("f/", "F/")];
+    let runs =
+        queues.iter().enumerate().map(|(at, (ready, running))| requeue_namesakes(&client, ready, running, at % 2 == 0));
+    let expected = [("job", "third"), ("job~", "first"), ("job~", "second")].map(|(key, job)| (key.into(), job.into()));
+    for (queue, jobs) in queues.iter().zip(join_all(runs).await) {
+        assert_eq!(jobs, BTreeSet::from(expected.clone()), "TAKE-1: {queue:?}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn part_9_a_waiting_on_expiry_put_delays_no_other_expiry() {
     let testbed = split_at(test_cluster_of(server_with_faults(), 1, ""), &["m"]).await;

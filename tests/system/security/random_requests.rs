@@ -64,7 +64,7 @@ impl RequestGenerator {
     }
 
     fn on_expiry(&mut self, lease: u64) -> Option<v1::OnExpiry> {
-        (lease != 0 && self.random.percent(50)).then(|| v1::OnExpiry { key: self.key(), value: None })
+        (lease != 0 && self.random.percent(50)).then(|| v1::OnExpiry { key: self.key(), value: None, put_back: false })
     }
 
     fn list(&mut self) -> v1::RangeRequest {

@@ -3,7 +3,8 @@
 use super::{load_on, replace_all};
 use crate::etcd::{EtcdClient, await_etcd, serving_etcd};
 use crate::support::releases::{executables, replace, run_released, this_server};
-use crate::support::{TestCluster, plain_test_cluster_of, run_ok, stop_and_verify, test_cluster};
+use crate::support::{TestCluster, plain_test_cluster_of, poll_until, run_ok, stop_and_verify, test_cluster};
+use mareedb_client::{Client, v1};
 use mareedb_testbed::release::Release;
 use mareedb_testbed::tls::Protection;
 use std::path::Path;
@@ -14,6 +15,17 @@ async fn released_cluster(released: &Path, count: u8, protection: Protection) ->
     let testbed = serving_etcd(testbed.protected_by(protection)).await;
     run_released(released, &testbed.cluster.nodes[0], &["partition", "split", "load-003"]);
     testbed
+}
+
+/// Moves a job across the boundary, and returns whether it has the `put_back` of format level 6.
+async fn is_taken_safely(client: &Client, job: &'static str) -> bool {
+    client.put(job, "job").await.unwrap();
+    let (prefix, to) = (job.into(), Some("z/".into()));
+    let take = v1::op::Take { prefix, to, ttl_ms: 600_000, put_back: true, ..Default::default() };
+    client.txn().then(v1::op::Op::Take(take)).await.unwrap();
+    let item = client.get("z/").await.unwrap().unwrap();
+    client.delete("z/").await.unwrap();
+    item.on_expiry.unwrap().put_back
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -37,8 +49,10 @@ async fn a_cluster_with_partitions_etcd_keys_and_users_is_upgraded_under_load() 
     let node = &testbed.cluster.nodes[0];
     let client = crate::partitions::client_at(node);
     client.txn().put("a", "1").put("z", "1").await.unwrap();
-    // The guide ends with this command, although both releases have the same format level.
+    // Release 0.4.0 could not decode a job that is safe to put back.
+    assert!(!is_taken_safely(&client, "a/1").await);
     run_ok(node, &["cluster", "finalize"]);
+    poll_until(async || is_taken_safely(&client, "a/2").await.then_some(()).ok_or("TAKE-1".to_owned())).await;
     stop_and_verify(&testbed, load).await;
     crate::partitions::order::check_real_time_order(&testbed.cluster.nodes).await;
     let item = EtcdClient::new(node.etcd()).get("k").await.unwrap().unwrap();

@@ -66,7 +66,7 @@ fn entry(line: u64, text: &[u8], default_encoding: Option<Encoding>) -> Result<E
     };
     let on_expiry = read.on_expiry.map(|put| {
         let value = put.value.map(|value| bytes(&value, "on_expiry.value")).transpose()?;
-        Ok::<_, String>(v1::OnExpiry { key: bytes(&put.key, "on_expiry.key")?, value })
+        Ok::<_, String>(v1::OnExpiry { key: bytes(&put.key, "on_expiry.key")?, value, put_back: put.put_back })
     });
     // As in the API, 0 means unset.
     let given = |number: Option<Decimal>| number.map(|it| it.0).filter(|it| *it != 0);

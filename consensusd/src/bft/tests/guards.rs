@@ -4,7 +4,7 @@ use super::*;
 use crate::bft::validation::{ValidationError, guards, signed_write};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Item, Move, Order, Take};
-use mareedb_ipc::wire::stable::expiry::{Expiry, KeyLifetime, OnExpiry};
+use mareedb_ipc::wire::stable::expiry::{Expiry, ExpiryValue, KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
 
 const GUARD: u64 = 20;
@@ -88,7 +88,7 @@ fn a_guarded_key_may_have_a_ttl_and_no_lease() {
 
 #[test]
 fn put_on_expiry_is_rejected() {
-    let on_expiry = Some(OnExpiry { key: "other".into(), value: None });
+    let on_expiry = Some(OnExpiry { key: "other".into(), value: ExpiryValue::Own });
     let expiry = Expiry { on_expiry: on_expiry.clone(), ..Expiry::default() };
     let item = Item {
         key: "k".into(),
@@ -113,7 +113,7 @@ fn signed_text_covers_ttl_and_rejects_unsupported_operations() {
     let text = |txn: Txn| signed_write::text(CLUSTER, "once", &txn, NOW_MS).map(|text| text.as_bytes().to_vec());
     let ttl = [&b"St"[..], &8_u64.to_be_bytes(), &300_u64.to_be_bytes()].concat();
     assert_eq!(text(expiring("k", KeyLifetime::Ttl(300), None).into()), Some([text(put("k")).unwrap(), ttl].concat()));
-    let on_expiry = Some(OnExpiry { key: "other".into(), value: None });
+    let on_expiry = Some(OnExpiry { key: "other".into(), value: ExpiryValue::Own });
     for op in [
         expiring("k", KeyLifetime::Lease(1), None),
         expiring("k", KeyLifetime::Ttl(300), on_expiry),

@@ -174,6 +174,15 @@ fn calls_of_level_4() -> impl Iterator<Item = (Call, String)> {
         (Call::Evacuate, "0c".to_owned()),
         (Call::Close { group: GROUP, revision: Revision(5) }, "0d 01 05".to_owned()),
         (Call::Alarm(Some(super::RejectedPut { node: 2, bytes: 3, revision: 4 })), "0e 01 02 03 04".to_owned()),
+        (
+            Call::ReadStale(ReadRequest {
+                group: GROUP,
+                epoch: 2,
+                min_index: 0,
+                query: Query::Get { key: letter("k"), revision: None },
+            }),
+            "0f 01 02 00 00 016b 00".to_owned(),
+        ),
     ])
 }
 

@@ -150,6 +150,8 @@ pub enum Call {
     },
     /// Raise or disarm the etcd API's NOSPACE alarm.
     Alarm(Option<RejectedPut>),
+    /// Read whatever the receiver's replica has applied. Since release 0.5.0.
+    ReadStale(ReadRequest),
 }
 
 /// A put of the etcd API that was rejected for lack of space.

@@ -12,6 +12,7 @@ use super::errors::outcome_error;
 use super::expiry_across::OVERTIME;
 use super::leases::leases_of;
 use super::outage::LeaderWait;
+use super::put_back::UsedNames;
 use super::{AttemptError, PartitionRef, Router, as_read_error, unexpected_response};
 use crate::auth::ReadConsistency;
 use bytes::Bytes;
@@ -196,10 +197,12 @@ impl Router {
     ) -> Result<Revision, ApiError> {
         let (mut open, mut count) = (Vec::from_iter(leases), leases.len());
         let (mut ended, mut reduced_writes) = (BTreeMap::new(), None);
+        let mut used = UsedNames::default();
         'leases: while !open.is_empty() {
             let attempted = &open[..count.clamp(1, open.len())];
             // LEASE-8: the leases are closed everywhere before the first of their keys is deleted.
-            let keys = self.close_leases(attempted, runner, deadline).await?;
+            let mut keys = self.close_leases(attempted, runner, deadline).await?;
+            used.avoid(&mut keys.items);
             ended.extend(keys.ended.iter().copied());
             let ids = Vec::from_iter(attempted.iter().map(|lease| lease.id));
             let writes_max = reduced_writes.take().unwrap_or(plan::WRITES_MAX);
@@ -216,6 +219,9 @@ impl Router {
                     break;
                 }
                 let result = result?;
+                if !result.succeeded && used.add_from(&transaction.txn, &result.results) {
+                    break;
+                }
                 if !result.succeeded {
                     // A key with a put has left its lease, or another node was faster. A smaller batch is less exposed.
                     count = ids.len() / 2;

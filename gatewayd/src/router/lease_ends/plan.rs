@@ -2,6 +2,7 @@
 
 use super::LOWEST_KEY;
 use crate::router::expiry_across::{expiry_of, target_of};
+use crate::router::put_back::target_of_job;
 use bytes::Bytes;
 use mareedb_ipc::two_phase::Transaction;
 use mareedb_ipc::wire::stable::command::{Item, Op};
@@ -31,6 +32,8 @@ fn fitting(items: &[Item], writes_max: usize, group_of: impl Fn(&[u8]) -> GroupI
             groups.insert(group_of(key));
         }
         bytes += item.key.len() + item.bytes() + ITEM_EXTRA_BYTES;
+        // The target of a job is also compared and counted.
+        bytes += target_of_job(item).map_or(0, |target| 3 * target.len() + ITEM_EXTRA_BYTES);
         writes > writes_max || bytes > BYTES_MAX || groups.len() > PARTICIPANTS_MAX
     };
     items.iter().position(exceeds).map_or(items.len(), |count| count.max(1))
@@ -85,11 +88,11 @@ pub(super) fn plan(
 mod tests {
     use super::*;
     use mareedb_ipc::wire::Revision;
-    use mareedb_ipc::wire::stable::expiry::{Expiry, OnExpiry};
+    use mareedb_ipc::wire::stable::expiry::{Expiry, ExpiryValue, OnExpiry};
 
     /// Returns an item whose value is its key.
     fn item(lease: u64, key: &str, target: Option<&'static str>) -> Item {
-        let on_expiry = target.map(|key| OnExpiry { key: key.into(), value: None });
+        let on_expiry = target.map(|key| OnExpiry { key: key.into(), value: ExpiryValue::Own });
         let (key, expiry) = (Bytes::from(key.to_owned()), Expiry { lease, on_expiry, ..Expiry::default() });
         let (create_revision, mod_revision, expiry) = (Revision(1), Revision(1), Some(Box::new(expiry)));
         Item { value: key.clone(), key, create_revision, mod_revision, version: 1, expiry, by: String::new() }

@@ -22,7 +22,7 @@ use mareedb_api::v1::backup_record::Record as Message;
 use mareedb_api::v1::restore_request::Target;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::stable::command::{Item, Op, OpResult};
-use mareedb_ipc::wire::stable::expiry::{Expiry, OnExpiry};
+use mareedb_ipc::wire::stable::expiry::Expiry;
 use mareedb_ipc::wire::stable::local_query::{BackupPoint, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::stable::restore::{Record, Replacement, RestoreStep};
 use mareedb_ipc::wire::{RandomId, Revision};
@@ -135,7 +135,7 @@ impl BackupService {
                 }
                 let key = fmt::from_fn(|out| out.write_str(&crate::text::display_key(&item.key)));
                 self.router.check_value(format_args!("the value of {key} in the backup"), item.value.len() as u64)?;
-                let on_expiry = item.on_expiry.map(|v1::OnExpiry { key, value }| OnExpiry { key, value });
+                let on_expiry = item.on_expiry.map(|put| self.router.on_expiry(put)).transpose()?;
                 let expiry = Expiry { lease: item.lease, due_ms: left_ms, unix_ms: 0, on_expiry };
                 Record::Item(Item {
                     key: item.key,

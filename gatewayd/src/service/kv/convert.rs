@@ -5,7 +5,7 @@ use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use mareedb_ipc::wire::stable::command::{Item, Op, OpResult, Order};
-use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
+use mareedb_ipc::wire::stable::expiry::{ExpiryValue, KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::local_query::Change;
 use mareedb_planted::planted;
 use std::fmt::Arguments;
@@ -69,7 +69,7 @@ impl KvService {
         let Some(life) = life(at, lifetime.ttl_ms, lifetime.lease, lifetime.on_expiry.is_some())? else {
             return Ok(Op::Put { key, value });
         };
-        let on_expiry = lifetime.on_expiry.map(|v1::OnExpiry { key, value }| Box::new(OnExpiry { key, value }));
+        let on_expiry = lifetime.on_expiry.map(|put| self.router.on_expiry(put).map(Box::new)).transpose()?;
         if let Some(put) = &on_expiry {
             self.router.check_key(format_args!("the on_expiry key of {at}"), &put.key)?;
             if put.bytes() > ON_EXPIRY_BYTES_MAX {
@@ -94,7 +94,11 @@ pub(crate) fn to_item(item: Item) -> v1::Item {
         by: item.by,
         expires_unix_ms: expiry.unix_ms,
         lease: expiry.lease,
-        on_expiry: expiry.on_expiry.map(|OnExpiry { key, value }| v1::OnExpiry { key, value }),
+        on_expiry: expiry.on_expiry.map(|OnExpiry { key, value }| v1::OnExpiry {
+            key,
+            put_back: value == ExpiryValue::PutBack,
+            value: value.given().cloned(),
+        }),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Key expiry, either after a time to live (TTL) or together with a lease. Since level 3.
 
+use crate::wire::Revision;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -17,8 +18,34 @@ pub enum KeyLifetime {
 pub struct OnExpiry {
     /// The key to write. If this is the expiring key, it is overwritten instead of deleted.
     pub key: Bytes,
-    /// The value to write, or `None` to use the value of the expiring key.
-    pub value: Option<Bytes>,
+    /// The value to write.
+    pub value: ExpiryValue,
+}
+
+/// What the put of an expiring key writes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ExpiryValue {
+    /// The value of the expiring key.
+    Own,
+    /// This value.
+    Given(Bytes),
+    /// Like `Own`, but if the target exists, the value is written to a [renamed] one instead (TAKE-1). Since level 6.
+    PutBack,
+}
+
+/// What separates a job's name from the revision that makes it unique.
+const RENAMED: &str = "~";
+
+/// Returns the key under which a job is stored if `key` exists. `written_at` is the revision of the job's last write.
+pub fn renamed(key: &[u8], written_at: Revision) -> Bytes {
+    [key, format!("{RENAMED}{}", written_at.0).as_bytes()].concat().into()
+}
+
+impl ExpiryValue {
+    /// Returns the value, unless it is that of the expiring key.
+    pub fn given(&self) -> Option<&Bytes> {
+        if let ExpiryValue::Given(value) = self { Some(value) } else { None }
+    }
 }
 
 /// The expiry information that is stored with a version of a key.
@@ -38,7 +65,12 @@ pub struct Expiry {
 impl OnExpiry {
     /// Returns the combined size of the key and value in bytes.
     pub fn bytes(&self) -> usize {
-        self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+        self.key.len() + self.value.given().map_or(0, Bytes::len)
+    }
+
+    /// Returns the prefix of the [renamed] targets, if the put may write one.
+    pub fn renamed_prefix(&self) -> Option<Bytes> {
+        (self.value == ExpiryValue::PutBack).then(|| [&self.key[..], RENAMED.as_bytes()].concat().into())
     }
 }
 

@@ -5,7 +5,7 @@ use super::command::{
     Cause, Command, Compare, CompareOp, CompareTarget, IdempotencyKey, Item, Move, Op, OpResult, Order, Outcome, Rules,
     SessionRef, Stamp, Take, Txn, TxnResult,
 };
-use super::expiry::{Expiry, KeyLifetime, OnExpiry};
+use super::expiry::{Expiry, ExpiryValue, KeyLifetime, OnExpiry};
 use super::forwarded::{Query, ReadError, Sorted};
 use super::partition::{PartitionAction, Split};
 use super::restore::{Record, RestoreStep};
@@ -142,8 +142,9 @@ fn version_0_marks_an_item_with_expiry_and_user() {
     assert_encodings(vec![
         (item(None), "016b 0176 01 03 02"),
         (item(Some(Expiry::default())), "016b 0176 01 03 00 02 01 000000 00 00"),
-        (item(Some(expiry(None))), "016b 0176 01 03 00 02 01 040506 01 0174 00 00"),
-        (item(Some(expiry(Some(letter("w"))))), "016b 0176 01 03 00 02 01 040506 01 0174 01 0177 00"),
+        (item(Some(expiry(ExpiryValue::Own))), "016b 0176 01 03 00 02 01 040506 01 0174 00 00"),
+        (item(Some(expiry(ExpiryValue::Given(letter("w"))))), "016b 0176 01 03 00 02 01 040506 01 0174 01 0177 00"),
+        (item(Some(expiry(ExpiryValue::PutBack))), "016b 0176 01 03 00 02 01 040506 01 0174 02 00"),
         (Item { by: "a".into(), ..item(None) }, "016b 0176 01 03 00 02 00 0161"),
         (Item { version: 0, ..item(None) }, "016b 0176 01 03 00 00 00 00"),
     ]);
@@ -165,7 +166,7 @@ fn operations_of_level_3() {
     ]);
     let (start, end, order) = (|| letter("a"), || letter("b"), Order::Newest);
     let put = |lifetime, on_expiry| Op::PutExpiring { key: letter("k"), value: letter("v"), lifetime, on_expiry };
-    let then = Box::new(OnExpiry { key: letter("t"), value: None });
+    let then = Box::new(OnExpiry { key: letter("t"), value: ExpiryValue::Own });
     let take = |to| Op::Take(Box::new(Take { start: start(), end: end(), order, to }));
     let to = Move { prefix: letter("p"), lifetime: Some(KeyLifetime::Ttl(5)), puts_back: true };
     let records = vec![

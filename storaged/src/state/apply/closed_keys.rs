@@ -102,7 +102,7 @@ fn stored(batch: &Batch, key: &[u8]) -> Result<Option<Stored>, StoreError> {
 fn item(batch: &Batch, version: &Stored) -> Result<Item, StoreError> {
     let item = version.item(batch.base(), true)?;
     let put = item.expiry.as_ref().and_then(|expiry| expiry.on_expiry.as_ref());
-    let value = match put.is_some_and(|put| put.value.is_none()) {
+    let value = match put.is_some_and(|put| put.value.given().is_none()) {
         true => write::current(batch, &item.key)?.and_then(|version| version.value).unwrap_or_default(),
         false => Bytes::new(),
     };

@@ -10,7 +10,7 @@ use crate::state::keys::{self, Due};
 use crate::state::records::StateRecord;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{Item, OpResult};
-use mareedb_ipc::wire::stable::expiry::Expiry;
+use mareedb_ipc::wire::stable::expiry::{Expiry, OnExpiry};
 
 /// The shortest delay after which a key is reported again. Other keys expire in the meantime.
 pub(super) const RETRY_MS: u64 = 500;
@@ -27,13 +27,14 @@ pub(super) struct Report {
     bytes: usize,
 }
 
-fn is_foreign(state: &StateRecord, target: &[u8]) -> bool {
-    state.uses_tickets() && !state.partition.owns(target)
+fn is_foreign(state: &StateRecord, put: &OnExpiry) -> bool {
+    let owns_all = |prefix: Bytes| state.partition.range.as_ref().is_none_or(|range| range.has_prefix(&prefix));
+    state.uses_tickets() && !(state.partition.owns(&put.key) && put.renamed_prefix().is_none_or(owns_all))
 }
 
-/// Returns whether the end of a version writes a key of another partition.
+/// Returns whether the end of a version may write a key of another partition.
 pub(super) fn applies_to(state: &StateRecord, expiry: &Expiry) -> bool {
-    expiry.on_expiry.as_ref().is_some_and(|put| is_foreign(state, &put.key))
+    expiry.on_expiry.as_ref().is_some_and(|put| is_foreign(state, put))
 }
 
 /// Adds a key to the entry's result. Returns `false` if that is full.
@@ -41,7 +42,8 @@ pub(super) fn report(batch: &mut Batch, key: &[u8]) -> Result<bool, StoreError> 
     let Some(mut item) = write::current(batch, key)?.and_then(|version| version.into_item(key)) else {
         return Ok(true);
     };
-    if item.expiry.as_ref().and_then(|expiry| expiry.on_expiry.as_ref()).is_some_and(|put| put.value.is_some()) {
+    if item.expiry.as_ref().and_then(|expiry| expiry.on_expiry.as_ref()).is_some_and(|put| put.value.given().is_some())
+    {
         item.value = Bytes::new();
     }
     let report = &mut batch.written.elsewhere;
@@ -63,8 +65,8 @@ pub(super) fn take_result(batch: &mut Batch) -> Option<OpResult> {
 pub(super) fn keys_of_lease(batch: &Batch, lease: u64, limit: usize) -> Result<Vec<Vec<u8>>, StoreError> {
     let mut found = Vec::new();
     if batch.state.uses_tickets() {
-        expiry_targets::visit_sources(batch, lease, |key, target| {
-            if batch.state.partition.owns(key) && is_foreign(&batch.state, target) {
+        expiry_targets::visit_sources(batch, lease, |key, put| {
+            if batch.state.partition.owns(key) && is_foreign(&batch.state, put) {
                 found.push(key.to_vec());
             }
             found.len() < limit

@@ -14,7 +14,7 @@ use crate::state::records::{ExpiryTarget, Lease};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::expiry::Expiry;
+use mareedb_ipc::wire::stable::expiry::{Expiry, OnExpiry};
 use mareedb_planted::planted;
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -57,11 +57,11 @@ pub(super) fn index(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
     }
 }
 
-/// Visits each key of a lease that has a target, with that target, until `visit` returns `false`.
+/// Visits each key of a lease that has a target, with its put, until `visit` returns `false`.
 pub(super) fn visit_sources(
     batch: &Batch,
     lease: u64,
-    mut visit: impl FnMut(&[u8], &[u8]) -> bool,
+    mut visit: impl FnMut(&[u8], &OnExpiry) -> bool,
 ) -> Result<(), StoreError> {
     if !may_have_targets(batch) {
         return Ok(());
@@ -72,8 +72,8 @@ pub(super) fn visit_sources(
         let (key, mut continues) = (&pair[all.len()..], true);
         ranges::scan(batch, key, &[key, &[0]].concat(), |stored| {
             let expiry = stored.item(batch.base(), true)?.expiry;
-            if let Some(target) = expiry.as_ref().and_then(|expiry| target_of(key, expiry)) {
-                continues = visit(key, target);
+            if let Some(put) = expiry.filter(|expiry| target_of(key, expiry).is_some()).and_then(|it| it.on_expiry) {
+                continues = visit(key, &put);
             }
             Ok(false)
         })?;
@@ -84,8 +84,8 @@ pub(super) fn visit_sources(
 /// Starts to track the targets of a lease. Must be called once, when it is first stored with the revision of its end.
 pub(super) fn track(batch: &mut Batch, lease: u64) -> Result<(), StoreError> {
     let mut sources = BTreeMap::<Vec<u8>, u64>::new();
-    visit_sources(batch, lease, |_, target| {
-        *sources.entry(keys::expiry_target(target)).or_default() += 1;
+    visit_sources(batch, lease, |_, put| {
+        *sources.entry(keys::expiry_target(&put.key)).or_default() += 1;
         true
     })?;
     for (pair, added) in sources {

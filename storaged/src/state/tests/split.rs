@@ -6,7 +6,7 @@ use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{
     Command, IdempotencyKey, LEVEL, Op, Outcome, Rules, SessionRef, Stamp, encode_command,
 };
-use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
+use mareedb_ipc::wire::stable::expiry::{ExpiryValue, KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest};
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
@@ -319,7 +319,7 @@ fn child_does_not_inherit_the_state_that_a_rebuild_of_its_parent_replaced() {
 #[test]
 fn on_expiry_across_the_boundary_prevents_a_split_only_below_level_5() {
     let expiring = |(sequence, (key, target)): (u64, (&'static str, &'static str))| {
-        let on_expiry = Some(Box::new(OnExpiry { key: target.into(), value: None }));
+        let on_expiry = Some(Box::new(OnExpiry { key: target.into(), value: ExpiryValue::Own }));
         let put = Op::PutExpiring { key: key.into(), value: "v".into(), lifetime: KeyLifetime::Ttl(60_000), on_expiry };
         let origin = SessionRef { session: RandomId(1), sequence, low_water: sequence };
         Command::Write { origin, epoch: 1, idempotency: None, txn: put.into() }

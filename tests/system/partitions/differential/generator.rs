@@ -147,7 +147,7 @@ impl Generator<'_> {
     }
 
     fn on_expiry(&mut self) -> v1::OnExpiry {
-        v1::OnExpiry { key: self.key(), value: self.random.percent(50).then(|| self.value()) }
+        v1::OnExpiry { key: self.key(), value: self.random.percent(50).then(|| self.value()), put_back: false }
     }
 
     fn put_op(&mut self) -> v1::op::Put {

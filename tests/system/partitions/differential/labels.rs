@@ -13,6 +13,15 @@ pub(super) const LOCK: &str = "lock";
 /// The label of a revision that no response has returned.
 const UNKNOWN: u64 = u64::MAX;
 
+/// Replaces the numbers that `put_back` has appended to a key.
+fn map_suffixes(key: &[u8], map: impl Fn(u64) -> u64) -> Bytes {
+    let mapped = |part: &[u8]| Some(map(str::from_utf8(part).ok()?.parse().ok()?).to_string().into_bytes());
+    let mut parts = key.split(|byte| *byte == b'~');
+    let name = parts.next().map(<[u8]>::to_vec);
+    let parts = name.into_iter().chain(parts.map(|part| mapped(part).unwrap_or_else(|| part.to_vec())));
+    Vec::from_iter(parts).join(&b'~').into()
+}
+
 /// The labels of one cluster's revisions.
 #[derive(Default)]
 pub(super) struct Labels(BTreeMap<u64, u64>);
@@ -41,18 +50,24 @@ impl Labels {
 
     /// Returns the real key of a labelled item.
     pub(super) fn key_of(&self, item: &v1::Item) -> Bytes {
-        if item.key.starts_with(LOCK.as_bytes()) { self.lock_key(item.lease) } else { item.key.clone() }
+        if item.key.starts_with(LOCK.as_bytes()) {
+            self.lock_key(item.lease)
+        } else {
+            map_suffixes(&item.key, |label| self.revision(label))
+        }
     }
 
     pub(super) fn label_key(&self, key: &mut Bytes) {
         if let Some(lease) = lease_in_name(key) {
             *key = format!("{LOCK}/#{}", self.label(lease)).into();
         }
+        *key = map_suffixes(key, |revision| self.label(revision));
     }
 
     pub(super) fn label_items<'a>(&self, items: impl IntoIterator<Item = &'a mut v1::Item>) {
         for item in items {
             self.label_key(&mut item.key);
+            item.on_expiry.iter_mut().for_each(|put| self.label_key(&mut put.key));
             item.expires_unix_ms = u64::from(item.expires_unix_ms != 0);
             for revision in [&mut item.create_revision, &mut item.mod_revision, &mut item.lease] {
                 *revision = self.label(*revision);

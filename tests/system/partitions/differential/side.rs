@@ -198,6 +198,11 @@ fn label_txn(labels: &mut Labels, label: u64, mut response: v1::TxnResponse) -> 
     });
     response.revision = if has_written { labels.add(response.revision, label) } else { 0 };
     labels.label_items(items_of(&mut response));
+    for result in &mut response.results {
+        if let Some(op_result::Result::Take(op_result::Take { moved_to: Some(key), .. })) = &mut result.result {
+            labels.label_key(key);
+        }
+    }
     response
 }
 

@@ -9,7 +9,7 @@ use crate::state::keys::{self, Due};
 use crate::state::records::footprint::Footprint;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::expiry::Expiry;
+use mareedb_ipc::wire::stable::expiry::{Expiry, ExpiryValue, renamed};
 use mareedb_planted::planted;
 
 pub(in crate::state::apply) fn add_due(batch: &mut Batch, at_ms: u64, target: Due<'_>) {
@@ -66,6 +66,27 @@ impl Progress {
     }
 }
 
+/// TAKE-1: returns the key to which a job returns. That is `target`, unless a put there would overwrite another job, or
+/// would have to yield to a change that followed the end of the job's lease (LEASE-9).
+fn free_target(
+    batch: &Batch,
+    target: &Bytes,
+    written_at: Revision,
+    ended_at: Option<Revision>,
+) -> Result<Bytes, StoreError> {
+    let mut target = target.clone();
+    planted!(PutBackOverwritesJob => return Ok(target));
+    while batch.get(&keys::current(&target))?.is_some()
+        || ended_at.map_or(Ok(false), |ended_at| expiry_targets::is_changed_after(batch, &target, ended_at))?
+    {
+        match renamed(&target, written_at) {
+            longer if longer.len() <= keys::KEY_BYTES_MAX => target = longer,
+            _ => break,
+        }
+    }
+    Ok(target)
+}
+
 /// Expires a key and performs its `on_expiry` put.
 ///
 /// `ended_at` is the revision at which the key's lease ended, if other entries may have followed that.
@@ -93,10 +114,13 @@ pub(super) fn expire_key(
         return Ok(Progress::Elsewhere);
     }
     let parts = version.and_then(|version| version.value.zip(version.expiry));
-    let Some((value, expiry)) = parts.filter(|(_, expiry)| matches_expiry(expiry)) else {
+    let Some((value, mut expiry)) = parts.filter(|(_, expiry)| matches_expiry(expiry)) else {
         // The `on_expiry` put of another key has just overwritten this one.
         return Ok(Progress::Done);
     };
+    if let Some(put) = expiry.on_expiry.as_mut().filter(|put| put.value == ExpiryValue::PutBack && put.key != key) {
+        put.key = free_target(batch, &put.key, written_at, ended_at)?;
+    }
     let target = expiry.on_expiry.as_ref().map(|put| &put.key[..]);
     let is_held = conflicts::check_write(batch, || Footprint::writing([key].into_iter().chain(target)))?.is_some();
     planted!(ExpiryIgnoresHolds => let is_held = false);
@@ -122,7 +146,7 @@ pub(super) fn expire_key(
         expiry_targets::on_deleted(batch, key, written_at)?;
     }
     if let Some(put) = expiry_put {
-        write::put(batch, &put.key, &put.value.unwrap_or(value), None, cause)?;
+        write::put(batch, &put.key, put.value.given().unwrap_or(&value), None, cause)?;
         if put.key != key {
             batch.written.put_on_expiry.insert(put.key);
         }

@@ -163,8 +163,8 @@ pub(in crate::state::apply) fn check_ending(batch: &mut Batch, lease: u64) -> Re
     }
     let mut written: Vec<Vec<u8>> = attached.into_iter().map(|(pair, _)| pair[all.len()..].to_vec()).collect();
     let count_max = written.len() + LEASE_KEYS_MAX;
-    expiry_targets::visit_sources(batch, lease, |_, target| {
-        written.push(target.to_vec());
+    expiry_targets::visit_sources(batch, lease, |_, put| {
+        written.push(put.key.to_vec());
         written.len() < count_max
     })?;
     check_write(batch, || Footprint::writing(written))

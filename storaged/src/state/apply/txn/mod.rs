@@ -277,7 +277,7 @@ fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> R
                 None => ranges::delete(batch, start, end, *in_parts, later)?,
             }
         }
-        Op::Take(take) => ranges::take(batch, take, context)?,
+        Op::Take(take) => ranges::take(batch, take, later, context)?,
         Op::Grant { ttl_ms } => expiry::grant(batch, context.revision.0, *ttl_ms, context)?,
         Op::Renew { leases } => expiry::renew(batch, leases, context)?,
         Op::Revoke { lease } => expiry::revoke(batch, *lease)?,

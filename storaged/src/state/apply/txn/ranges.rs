@@ -6,18 +6,20 @@ use crate::state::apply::batch::Batch;
 use crate::state::apply::write::{self, Cause};
 use crate::state::apply::{ApplyContext, expiry, expiry_targets};
 use crate::state::error::StoreError;
+use crate::state::keys;
 use crate::state::read::range::current_bounds;
 use crate::state::read::sorted::TopKeys;
 use crate::state::read::stored::Stored;
 use crate::state::records::Version;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{Item, Op, OpResult, Order, Take};
-use mareedb_ipc::wire::stable::expiry::OnExpiry;
+use mareedb_ipc::wire::stable::expiry::{ExpiryValue, OnExpiry, renamed};
+use mareedb_planted::planted;
 use std::collections::BTreeSet;
 
 /// Size after which a range result is truncated.
 const RANGE_BYTES_MAX: usize = 1 << 20;
-/// Maximum number of keys that one entry counts or sorts. The scan blocks all other writes.
+/// Maximum number of keys that one entry counts or sorts. The scan blocks all other writes (WORK-1).
 pub(crate) const SCAN_KEYS_MAX: usize = 100_000;
 /// Maximum size of the keys and values that one entry counts or sorts.
 pub(crate) const SCAN_BYTES_MAX: usize = 64 << 20;
@@ -150,7 +152,24 @@ pub(super) fn delete(
     }
 }
 
-pub(super) fn take(batch: &mut Batch, take: &Take, context: &ApplyContext) -> Result<OpResult, Abort> {
+/// TAKE-1: returns the key to which a job moves instead of `target`, if another job has that name.
+fn free_destination(batch: &mut Batch, mut target: Bytes, job: &Item, later: &[Op]) -> Result<Bytes, Abort> {
+    planted!(TakeOverwritesJob => return Ok(target));
+    while target.len() <= keys::KEY_BYTES_MAX && !batch.written.contains(&target) && get(batch, &target)?.is_some() {
+        // As across partitions, the take counts as a write of each name that it tries.
+        let is_written = |op: &Op| match op {
+            Op::DeleteRange { start, end, .. } => *start <= target && (end.is_empty() || target < *end),
+            _ => op.written_key() == Some(&target),
+        };
+        if later.iter().any(is_written) {
+            return Err(Abort::invalid(WRITTEN_TWICE));
+        }
+        target = renamed(&target, job.mod_revision);
+    }
+    Ok(target)
+}
+
+pub(super) fn take(batch: &mut Batch, take: &Take, later: &[Op], context: &ApplyContext) -> Result<OpResult, Abort> {
     // An expired lease is reported even if there is nothing to take.
     let life = take.to.as_ref().and_then(|to| to.lifetime);
     let expiry = life.map(|life| expiry::for_new_version(batch, life, None, context));
@@ -171,7 +190,11 @@ pub(super) fn take(batch: &mut Batch, take: &Take, context: &ApplyContext) -> Re
         return Ok(OpResult::Take { item: Some(item), moved_to: None });
     };
     let rest = item.key.get(take.start.len()..).unwrap_or_default();
-    let target = Bytes::from([&to.prefix[..], rest].concat());
+    let mut target = Bytes::from([&to.prefix[..], rest].concat());
+    let keeps_jobs = to.puts_back && !batch.state.legacy().overwrites_jobs();
+    if keeps_jobs {
+        target = free_destination(batch, target, &item, later)?;
+    }
     if let Some(reason) = validation::invalid_sizes(target.len(), 0) {
         return Err(Abort::invalid(reason));
     }
@@ -182,7 +205,8 @@ pub(super) fn take(batch: &mut Batch, take: &Take, context: &ApplyContext) -> Re
         return Err(Abort::invalid(WRITTEN_TWICE));
     }
     if let Some(expiry) = expiry.as_mut().filter(|_| to.puts_back) {
-        let put = OnExpiry { key: item.key.clone(), value: None };
+        let put =
+            OnExpiry { key: item.key.clone(), value: if keeps_jobs { ExpiryValue::PutBack } else { ExpiryValue::Own } };
         if let Some(reason) = validation::invalid_on_expiry(&put) {
             return Err(Abort::invalid(reason));
         }

@@ -182,7 +182,10 @@ fn invalid_restore_step_changes_nothing() {
         Item { mod_revision: Revision(u64::MAX), ..item("x") },
         expiring(Expiry { lease: 2, ..Expiry::default() }),
         expiring(Expiry { due_ms: u64::MAX, ..Expiry::default() }),
-        expiring(Expiry { on_expiry: Some(OnExpiry { key: Bytes::new(), value: None }), ..Expiry::default() }),
+        expiring(Expiry {
+            on_expiry: Some(OnExpiry { key: Bytes::new(), value: ExpiryValue::Own }),
+            ..Expiry::default()
+        }),
     ];
     let results = vec![OpResult::Etcd(EtcdResult::Done)];
     let etcd = mareedb_ipc::wire::encode(&Outcome::Done(TxnResult { succeeded: true, revision: Revision(1), results }));

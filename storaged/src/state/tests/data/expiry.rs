@@ -126,7 +126,7 @@ fn from_level_5_a_lease_that_does_not_fit_waits_for_the_next_entry() {
         for number in room..KEYS_PER_ENTRY_MAX {
             run(0, expiring(format!("a/{number}"), large));
         }
-        let on_expiry = Some(Box::new(OnExpiry { key: "target".into(), value: None }));
+        let on_expiry = Some(Box::new(OnExpiry { key: "target".into(), value: ExpiryValue::Own }));
         run(0, Op::PutExpiring { key: "x".into(), value: "v".into(), lifetime: small, on_expiry });
         run(0, expiring("y", small));
         run(LIFETIME_MS, Op::ExpireDue);
@@ -155,7 +155,7 @@ fn taken_key_is_put_back_on_expiry() {
 fn conflicting_on_expiry_writes_do_not_delay_other_keys() {
     let mut harness = Harness::new();
     for key in ["a", "b"] {
-        let on_expiry = Some(Box::new(OnExpiry { key: "last".into(), value: None }));
+        let on_expiry = Some(Box::new(OnExpiry { key: "last".into(), value: ExpiryValue::Own }));
         harness.run(
             0,
             Op::PutExpiring { key: key.into(), value: key.into(), lifetime: KeyLifetime::Ttl(1_000), on_expiry },

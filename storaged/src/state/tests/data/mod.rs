@@ -4,7 +4,7 @@
 use super::*;
 use harness::Harness;
 use mareedb_ipc::wire::stable::command::{Item, Move, Order, Take};
-use mareedb_ipc::wire::stable::expiry::{Expiry, KeyLifetime, OnExpiry};
+use mareedb_ipc::wire::stable::expiry::{Expiry, ExpiryValue, KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::local_query::{
     Change, ChangeKind, LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse,
 };

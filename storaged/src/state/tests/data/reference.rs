@@ -309,7 +309,7 @@ impl Model {
             if let Some(to) = &take.to {
                 let target = Bytes::from([&to.prefix[..], &item.key[take.start.len()..]].concat());
                 if let Some(expiry) = expiry.as_mut().filter(|_| to.puts_back) {
-                    expiry.on_expiry = Some(OnExpiry { key: item.key.clone(), value: None });
+                    expiry.on_expiry = Some(OnExpiry { key: item.key.clone(), value: ExpiryValue::Own });
                 }
                 self.set(&target, Some((item.value.clone(), expiry)), false)?;
                 moved_to = Some(target);
@@ -332,7 +332,7 @@ impl Model {
         }
         if let Some(put) = on_expiry {
             self.put_on_expiry.extend((put.key != key).then(|| put.key.clone()));
-            self.set(&put.key, Some((put.value.unwrap_or(value), None)), is_expiry).unwrap();
+            self.set(&put.key, Some((put.value.given().cloned().unwrap_or(value), None)), is_expiry).unwrap();
         }
         if !self.written.contains_key(key) {
             self.set(key, None, is_expiry).unwrap();

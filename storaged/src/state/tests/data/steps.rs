@@ -66,7 +66,10 @@ impl SeededRng {
         match self.below(24) {
             0..=5 => Op::Put { key, value },
             6..=13 => {
-                let action = OnExpiry { key: self.key(""), value: self.one_in(2).then(|| self.value()) };
+                let action = OnExpiry {
+                    key: self.key(""),
+                    value: if self.one_in(2) { ExpiryValue::Given(self.value()) } else { ExpiryValue::Own },
+                };
                 let on_expiry = self.one_in(2).then(|| Box::new(action));
                 Op::PutExpiring { key, value, lifetime: self.lifetime(model), on_expiry }
             }

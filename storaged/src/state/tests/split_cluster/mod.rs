@@ -12,7 +12,7 @@ use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{
     Cause, Command, LEVEL, Op, OpResult, Outcome, Rules, SessionRef, Stamp, encode_command,
 };
-use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
+use mareedb_ipc::wire::stable::expiry::{ExpiryValue, KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
@@ -122,7 +122,8 @@ impl Node {
 
     /// Attaches a key to a lease, and returns whether that succeeded. Its expiry writes "expired" to `target`.
     pub(super) fn attach(&mut self, key: &'static str, lease: u64, target: Option<&'static str>) -> bool {
-        let on_expiry = target.map(|key| Box::new(OnExpiry { key: key.into(), value: Some("expired".into()) }));
+        let on_expiry =
+            target.map(|key| Box::new(OnExpiry { key: key.into(), value: ExpiryValue::Given("expired".into()) }));
         let put =
             Op::PutExpiring { key: key.into(), value: "v".into(), lifetime: KeyLifetime::Lease(lease), on_expiry };
         self.write(self.group_of(key), put).is_some()

@@ -13,7 +13,7 @@ use mareedb_ipc::wire::stable::command::{
     Command, Compare, CompareOp, CompareTarget, IdempotencyKey, LEVEL, Op, OpResult, Outcome, SessionRef, Txn,
     TxnResult,
 };
-use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
+use mareedb_ipc::wire::stable::expiry::{ExpiryValue, KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::two_phase::{Branch, Decision, Held, Hold, PENDING, Piece, TxnId};
 use mareedb_ipc::wire::{GroupId, RandomId, Revision};
 
@@ -37,7 +37,7 @@ fn has_version(key: &'static str, version: u64) -> Compare {
 }
 
 fn expiring(key: &'static str, lifetime: KeyLifetime, target: Option<&'static str>) -> Op {
-    let on_expiry = target.map(|key| Box::new(OnExpiry { key: key.into(), value: None }));
+    let on_expiry = target.map(|key| Box::new(OnExpiry { key: key.into(), value: ExpiryValue::Own }));
     Op::PutExpiring { key: key.into(), value: "v".into(), lifetime, on_expiry }
 }
 

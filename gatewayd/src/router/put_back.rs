@@ -18,13 +18,13 @@ pub(super) fn target_of_job(item: &Item) -> Option<&Bytes> {
     (put.value == ExpiryValue::PutBack && put.key != item.key).then_some(&put.key)
 }
 
-/// Makes a transaction fail if the target of one of these jobs exists, and count each target if it fails.
+/// Makes a transaction fail if the target of one of these jobs exists, and look for each target if it fails.
 pub(super) fn require_absent_targets(txn: &mut Txn, items: &[Item]) {
     planted!(PutBackOverwritesJob => return);
     // A name that is too long for another suffix is overwritten.
     for key in items.iter().filter_map(|item| target_of_job(item).filter(|key| is_renamable(key, item))) {
         txn.compare.push(Compare { key: key.clone(), target: CompareTarget::Version(0), op: CompareOp::Equal });
-        txn.failure.push(Op::Count { start: key.clone(), end: [&key[..], &[0]].concat().into() });
+        txn.failure.push(Op::Range { start: key.clone(), end: [&key[..], &[0]].concat().into(), limit: 0 });
     }
 }
 
@@ -41,7 +41,7 @@ impl UsedNames {
     pub(super) fn add_from(&mut self, failed: &Txn, results: &[OpResult]) -> bool {
         let known = self.0.len();
         self.0.extend(failed.failure.iter().zip(results).filter_map(|pair| match pair {
-            (Op::Count { start, .. }, OpResult::Count { count: 1.. }) => Some(start.clone()),
+            (Op::Range { start, .. }, OpResult::Range { more: true, .. }) => Some(start.clone()),
             _ => None,
         }));
         self.0.len() > known
@@ -78,6 +78,10 @@ impl Router {
             }
             Some(value) => ExpiryValue::Given(value),
             None if put_back && self.keeps_jobs() => ExpiryValue::PutBack,
+            None if put_back => {
+                let error = ApiError::bad_request("on_expiry.put_back needs format level 6");
+                return Err(error.with_remedy("Finish the upgrade with maree-db-cli cluster finalize."));
+            }
             None => ExpiryValue::Own,
         };
         Ok(OnExpiry { key, value })

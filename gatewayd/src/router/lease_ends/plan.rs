@@ -32,7 +32,7 @@ fn fitting(items: &[Item], writes_max: usize, group_of: impl Fn(&[u8]) -> GroupI
             groups.insert(group_of(key));
         }
         bytes += item.key.len() + item.bytes() + ITEM_EXTRA_BYTES;
-        // The target of a job is also compared and counted.
+        // The target of a job is also compared and read.
         bytes += target_of_job(item).map_or(0, |target| 3 * target.len() + ITEM_EXTRA_BYTES);
         writes > writes_max || bytes > BYTES_MAX || groups.len() > PARTICIPANTS_MAX
     };

@@ -116,7 +116,9 @@ impl EtcdService {
         };
         if matches!(result, EtcdResult::Revoked { more: true }) {
             // The lease is already revoked. If this fails, the leader deletes the remaining keys.
-            expire_due(&self.router, &PartitionRef::etcd(), drop).await;
+            if !expire_due(&self.router, &PartitionRef::etcd(), drop).await {
+                return Err(EtcdError::TimedOut);
+            }
         }
         Ok(pb::LeaseRevokeResponse { header: self.header(revision) })
     }

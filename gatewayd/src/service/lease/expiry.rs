@@ -79,12 +79,12 @@ fn stagger(router: &Router) -> Duration {
 /// Expires everything that is due in a partition. After a failure, the next poll retries.
 ///
 /// `report` gets the keys whose `on_expiry` writes to another partition. Those that it ignores are reported again
-/// later.
-pub(crate) async fn expire_due(router: &Router, part: &PartitionRef, report: impl Fn(Vec<Item>)) {
+/// later. Returns whether an entry has found that nothing more is due.
+pub(crate) async fn expire_due(router: &Router, part: &PartitionRef, report: impl Fn(Vec<Item>)) -> bool {
     let deadline = || Instant::now() + PROPOSAL_TIMEOUT;
     // ETCD-15: an entry that is proposed without a quorum would end leases as soon as the quorum returns.
     if part.group.is_etcd() && router.await_read_index(part.group, deadline()).await.is_err() {
-        return;
+        return false;
     }
     let mut wanted = 1;
     loop {
@@ -102,7 +102,7 @@ pub(crate) async fn expire_due(router: &Router, part: &PartitionRef, report: imp
             continue;
         }
         if !results.iter().all(|result| matches!(result, Ok(Some(OpResult::Expire { more: true })))) {
-            return;
+            return results.iter().any(|result| matches!(result, Ok(Some(OpResult::Expire { more: false }))));
         }
         wanted = ETCD_ENTRIES_MAX.min(2 * entries);
     }

@@ -109,6 +109,9 @@ pub(super) fn expire_key(
     let is_target_elsewhere = expiry.is_some_and(|expiry| expiry_elsewhere::applies_to(&batch.state, expiry));
     // LEASE-9: if a recovery has brought back the key of an ended lease, the target's partition has not lost the put.
     let is_repeated = ended_at.is_some_and(|at| batch.state.partition.lease_marks.is_recovered_since(at));
+    // A job whose first choice of a target is in this partition may have been lost with it.
+    let is_target_here = expiry.and_then(|it| it.target(key)).is_some_and(|target| batch.state.partition.owns(target));
+    let is_repeated = is_repeated && !is_target_here;
     planted!(OnExpiryRepeated => let is_repeated = false);
     if is_target_elsewhere && !is_repeated {
         return Ok(Progress::Elsewhere);

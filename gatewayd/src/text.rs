@@ -101,6 +101,20 @@ pub(crate) fn display_key(key: &[u8]) -> String {
     }
 }
 
+/// Formats a partition's boundary, truncating it if it is long. As in the CLI, the key is escaped unless it is valid
+/// UTF-8 without control characters.
+pub(crate) fn boundary(key: &[u8]) -> String {
+    const CHARS_MAX: usize = 40;
+    match std::str::from_utf8(key) {
+        Ok(text) if !text.chars().any(char::is_control) => match text.char_indices().nth(CHARS_MAX) {
+            Some((end, _)) => format!("{}…", &text[..end]),
+            None => text.to_owned(),
+        },
+        _ if key.len() > CHARS_MAX => format!("{}…", key[..CHARS_MAX].escape_ascii()),
+        _ => key.escape_ascii().to_string(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -126,6 +140,20 @@ mod tests {
     #[test]
     fn microseconds_are_formatted_as_milliseconds() {
         assert_eq!([90, 1_340, 64_200].map(micros), ["0 ms", "1.3 ms", "64 ms"]);
+    }
+
+    #[test]
+    fn binary_boundaries_are_escaped() {
+        assert_eq!(boundary(b""), "");
+        assert_eq!(boundary("café/1".as_bytes()), "café/1");
+        assert_eq!(boundary(b"user/\x80\xff"), r"user/\x80\xff");
+        assert_eq!(boundary(b"a\x00"), r"a\x00");
+    }
+
+    #[test]
+    fn long_boundaries_are_truncated_between_characters() {
+        assert_eq!(boundary("é".repeat(41).as_bytes()), "é".repeat(40) + "…");
+        assert_eq!(boundary(&[0xff; 41]), r"\xff".repeat(40) + "…");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Storage for gatewayd's samples of node statistics. The supervisor owns the fixed-size slots, so that several days of
-//! history survive a gatewayd restart.
+//! Storage for gatewayd's samples of node statistics and its journal of events. The supervisor owns the fixed-size
+//! slots, so that several days of history survive a gatewayd restart.
 //!
 //! Only gatewayd accesses the slots. It uses file I/O instead of a mapping, so that under memory pressure a write fails
 //! and only that sample is lost.
@@ -42,6 +42,11 @@ impl Series {
         }
     }
 
+    /// Returns the time that all slots cover, in milliseconds.
+    pub fn retention_ms(self) -> u64 {
+        self.step_ms() * self.slots()
+    }
+
     /// Returns the index of the first slot of this series within the store.
     fn first_slot(self) -> u64 {
         let before = Series::ALL.iter().take_while(|series| **series != self);
@@ -57,12 +62,19 @@ const HEADER_BYTES: usize = 16;
 /// Maximum size of a sample, in bytes.
 pub const SAMPLE_BYTES_MAX: usize = SLOT_BYTES - HEADER_BYTES;
 
-/// Returns the total size of the store in bytes.
-pub(crate) fn memory_bytes() -> u64 {
+/// Size of each of the journal's two slots. Only the part that has been written takes memory.
+const JOURNAL_SLOT_BYTES: usize = 256 << 10;
+
+fn series_bytes() -> u64 {
     Series::ALL.iter().map(|series| series.slots()).sum::<u64>() * SLOT_BYTES as u64
 }
 
-/// The samples of a node.
+/// Returns the total size of the store in bytes.
+pub(crate) fn memory_bytes() -> u64 {
+    series_bytes() + 2 * JOURNAL_SLOT_BYTES as u64
+}
+
+/// The samples and the journal of a node.
 #[derive(Debug)]
 pub struct SampleStore {
     memory: File,
@@ -78,16 +90,39 @@ impl SampleStore {
     /// # Errors
     /// Returns an error if the sample is too large or memory is exhausted.
     pub fn put(&self, series: Series, interval: u64, sample: &[u8]) -> io::Result<()> {
-        if sample.len() > SAMPLE_BYTES_MAX {
+        self.write_slot(slot_at(series, interval), SLOT_BYTES, interval, sample)
+    }
+
+    /// Stores a version of the journal. Consecutive versions use different slots, so a crash leaves one intact.
+    ///
+    /// # Errors
+    /// Returns an error if the journal is too large or memory is exhausted.
+    pub fn put_journal(&self, version: u64, journal: &[u8]) -> io::Result<()> {
+        self.write_slot(journal_at(version), JOURNAL_SLOT_BYTES, version, journal)
+    }
+
+    /// Returns the latest intact journal and its version.
+    pub fn journal(&self) -> Option<(u64, Vec<u8>)> {
+        let mut slot = vec![0; JOURNAL_SLOT_BYTES];
+        let versions = (0..2).filter_map(|parity| {
+            self.memory.read_exact_at(&mut slot, journal_at(parity)).ok()?;
+            let version = u64::from_le_bytes(*slot.first_chunk()?);
+            Some((version, sample_in(&slot, version)?.to_vec()))
+        });
+        versions.max()
+    }
+
+    fn write_slot(&self, at: u64, slot_bytes: usize, number: u64, content: &[u8]) -> io::Result<()> {
+        if HEADER_BYTES + content.len() > slot_bytes {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
-        let mut slot = Vec::with_capacity(SLOT_BYTES);
-        slot.extend(interval.to_le_bytes());
-        let len = u32::try_from(sample.len()).map_err(io::Error::other)?;
+        let mut slot = Vec::with_capacity(HEADER_BYTES + content.len());
+        slot.extend(number.to_le_bytes());
+        let len = u32::try_from(content.len()).map_err(io::Error::other)?;
         slot.extend(len.to_le_bytes());
-        slot.extend(checksum(interval, sample).to_le_bytes());
-        slot.extend(sample);
-        self.memory.write_all_at(&slot, slot_at(series, interval))
+        slot.extend(checksum(number, content).to_le_bytes());
+        slot.extend(content);
+        self.memory.write_all_at(&slot, at)
     }
 
     /// Returns the samples for the given intervals in order, skipping intervals that have none.
@@ -120,6 +155,10 @@ fn sample_in(slot: &[u8], interval: u64) -> Option<&[u8]> {
 
 fn slot_at(series: Series, interval: u64) -> u64 {
     (series.first_slot() + interval % series.slots()) * SLOT_BYTES as u64
+}
+
+fn journal_at(version: u64) -> u64 {
+    series_bytes() + version % 2 * JOURNAL_SLOT_BYTES as u64
 }
 
 fn checksum(interval: u64, sample: &[u8]) -> u32 {
@@ -159,6 +198,18 @@ mod tests {
         let at = slot_at(Series::FiveMinutes, 7) + HEADER_BYTES as u64;
         store.memory.write_all_at(b"W", at).unwrap();
         assert_eq!(store.read(Series::FiveMinutes, 7..8), []);
+    }
+
+    #[test]
+    fn a_torn_journal_leaves_the_previous_version() {
+        let store = store();
+        assert_eq!(store.journal(), None);
+        for version in 1..=3 {
+            store.put_journal(version, &version.to_le_bytes()).unwrap();
+        }
+        assert_eq!(store.journal(), Some((3, 3_u64.to_le_bytes().to_vec())));
+        store.memory.write_all_at(b"W", journal_at(3) + HEADER_BYTES as u64).unwrap();
+        assert_eq!(store.journal(), Some((2, 2_u64.to_le_bytes().to_vec())));
     }
 
     #[test]

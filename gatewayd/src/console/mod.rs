@@ -3,7 +3,6 @@
 //!
 //! Diagnostics run every second, even without viewers, so that the start time of each finding is known.
 
-mod annotations;
 mod events;
 mod first_seen;
 mod history;
@@ -20,7 +19,7 @@ use crate::service::{Services, tamperlock};
 use crate::stats::NodeStats;
 use crate::status::{self, elections};
 use first_seen::FirstSeen;
-use history::{HOUR, Window};
+use history::Window;
 use mareedb_api::values::Verdict;
 use mareedb_api::{ApiError, v1};
 use mareedb_ipc::wire::stable::members::MembersAction;
@@ -62,7 +61,7 @@ pub struct Console {
     jobs: Mutex<Vec<v1::Job>>,
     /// The chains of the partitions that have no replica on this node, and when they were fetched.
     remote_chains: Mutex<(Vec<v1::Chain>, u64)>,
-    /// Held while a history is built, which takes copies of all nodes' samples and may wait for a peer.
+    /// Held while a history is built, which takes copies of all nodes' samples.
     history_lock: tokio::sync::Mutex<()>,
     viewers: Viewers,
 }
@@ -123,6 +122,7 @@ impl Console {
         let Some(view) = self.router.view() else { return };
         let now_ms = wall_ms();
         let reports = self.stats.reports();
+        self.stats.observe_reports(&reports, now_ms);
         let input = self.diagnostic_input(&view, &reports, now_ms);
         self.update_report_findings(diagnostics::report_findings(&input, &view), &input);
         let diagnosis = self.diagnose(&input, &view);
@@ -149,6 +149,8 @@ impl Console {
         let held: Vec<(v1::Reason, u64)> = held.collect();
         report_findings.extend(found.into_iter().map(|found| (found, now_ms)));
         report_findings.extend(held);
+        // A slow disk keeps its place in the list, whether it was found again or retained.
+        report_findings.sort_by_key(|(found, _)| (found.code == "DISK_SLOW").then(|| found.node.clone()));
     }
 
     fn diagnostic_input<'a>(
@@ -166,6 +168,7 @@ impl Console {
             waiting_transactions: self.router.waiting_transactions(),
             chains: tamperlock::chains(&self.router, view),
             is_bft: self.router.is_bft(),
+            shows_keys: self.router.config.server.show_keys,
             requires_tls: self.router.requires_tls(),
             is_etcd_enabled: self.router.config.etcd.enabled,
             awaits_etcd_data: self.router.config.etcd.await_data,
@@ -267,13 +270,11 @@ impl Console {
             let message = format!("unknown time window '{window}'");
             ApiError::bad_request(message).with_remedy("Use 10m, 1h, 6h or 7d.")
         })?;
-        tokio::join!(biased; self.refresh_elections(), self.refresh_remote_chains());
+        tokio::join!(biased; self.refresh_elections(), self.refresh_remote_chains(), self.stats.refresh());
         let _guard = self.history_lock.lock().await;
         let now_ms = wall_ms();
-        let hour = self.stats.hour();
-        let samples =
-            if window == HOUR { hour.clone() } else { self.stats.series(window.series, now_ms, window.ms).await };
-        let day = self.stats.series(Series::FiveMinutes, now_ms, DAY_MS).await;
+        let samples = self.stats.samples(window.series, now_ms, window.ms);
+        let day = self.stats.samples(Series::FiveMinutes, now_ms, DAY_MS);
         let view = self.router.view();
         let members = view.iter().flat_map(|view| &view.members);
         let names: BTreeMap<u64, String> = members.map(|member| (member.id.0, member.name.clone())).collect();
@@ -282,7 +283,7 @@ impl Console {
             // The meta group changes its leader together with the only partition, so each change would appear twice.
             elections.retain(|election| election.group != 0);
         }
-        let mut history = history::history(window, now_ms, &samples, &hour, &elections, &names, self.router.is_bft());
+        let mut history = history::history(window, now_ms, &samples, self.stats.journal(0), &elections, &names);
         history.day = Some(history::day(now_ms, &day));
         history.slow = Some(slow_requests::slowest(&self.stats.slow(now_ms), &names));
         Ok(history)

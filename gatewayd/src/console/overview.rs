@@ -249,7 +249,7 @@ fn state(
 }
 
 fn peak_load(input: &DiagnosticInput<'_>, view: &ClusterView) -> v1::Load {
-    let nodes = view.members.iter().filter_map(|member| {
+    let nodes = view.members.iter().filter(|member| member.online).filter_map(|member| {
         let recent = input.recent_stats(&member.name)?.lately.as_ref()?;
         Some((recent.load, recent.load_part, &member.name))
     });
@@ -274,7 +274,7 @@ fn disk_space(input: &DiagnosticInput<'_>, view: &ClusterView) -> Option<v1::Dis
         (disk.free_bytes > 0).then_some((order, name, disk.free_bytes, full_in_s))
     });
     let full = view.members.iter().find(|member| {
-        let report = input.recent_stats(&member.name);
+        let report = input.recent_stats(&member.name).filter(|_| member.online);
         report.and_then(|report| report.lately.as_ref()).is_some_and(|recent| recent.disk_full)
     });
     if let Some(full) = full {
@@ -358,22 +358,19 @@ fn describe_outlier(step: usize, node: &str, us: u64, baseline_us: u64) -> Strin
 
 /// Returns the connectivity between each pair of members, as reported by the members.
 fn links(input: &DiagnosticInput<'_>, view: &ClusterView) -> Vec<v1::Hearing> {
-    let names = || view.members.iter().map(|member| &member.name);
-    let pairs = names().flat_map(|from| names().map(move |to| (from, to)));
-    let pairs = pairs.filter(|(from, to)| from != to);
-    let links = pairs.map(|(from, to)| {
-        let contact = input.recent_stats(from).map(|stats| {
-            let mut contact = stats.heard.iter();
-            contact.find(|contact| contact.node == *to)
-        });
+    let pairs = view.members.iter().flat_map(|from| view.members.iter().map(move |to| (from, to)));
+    let links = pairs.filter(|(from, to)| from.id != to.id).map(|(from, to)| {
+        let stats = input.recent_stats(&from.name).filter(|_| from.online);
+        let contact = stats.and_then(|stats| stats.heard.iter().find(|contact| contact.node == to.name));
         let (state, round_trip_us) = match contact {
-            None | Some(None) => ("unknown", None),
-            Some(Some(contact)) => match contact.last_contact_ms {
-                Some(0..SILENT_MS) => ("ok", contact.round_trip_us),
-                _ => ("silent", None),
-            },
+            None => ("unknown", None),
+            Some(contact) if contact.last_contact_ms.is_none_or(|ms| ms >= SILENT_MS) => ("silent", None),
+            Some(contact) if to.online || input.still_reaches(from, to) => ("ok", contact.round_trip_us),
+            Some(_) if Some(from.id) == view.me.id => ("silent", None),
+            // The contact may predate the failure.
+            Some(_) => ("unknown", None),
         };
-        v1::Hearing { from: from.clone(), to: to.clone(), state: state.into(), round_trip_us }
+        v1::Hearing { from: from.name.clone(), to: to.name.clone(), state: state.into(), round_trip_us }
     });
     links.collect()
 }
@@ -423,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_node_is_excluded_from_disk_and_load() {
+    fn removed_and_dead_nodes_have_no_load_or_round_trips() {
         let report = |free_bytes: u64, load: u32| {
             let mut report = NodeReport { at_ms: 1_700_000_000_000, ..NodeReport::default() };
             report.stats.status = Some(v1::NodeStatusResponse {
@@ -431,10 +428,17 @@ mod tests {
                 ..v1::NodeStatusResponse::default()
             });
             report.stats.lately = Some(v1::Sample { load, ..v1::Sample::default() });
+            let contact =
+                |node: &str| v1::Heard { node: node.into(), last_contact_ms: Some(40), round_trip_us: Some(300) };
+            report.stats.heard = ["node1", "node2", "node3"].map(contact).into();
             report
         };
-        let report =
-            BTreeMap::from([("node1".into(), report(9_000_000_000, 100)), ("removed".into(), report(1_000_000, 900))]);
+        let report = BTreeMap::from([
+            ("node1".into(), report(9_000_000_000, 100)),
+            ("node2".into(), report(90_000_000_000, 50)),
+            ("node3".into(), report(90_000_000_000, 800)),
+            ("removed".into(), report(1_000_000, 900)),
+        ]);
         let input = DiagnosticInput {
             now_ms: 1_700_000_000_000,
             unreachable: BTreeMap::new(),
@@ -445,16 +449,21 @@ mod tests {
             chains: Vec::new(),
             is_bft: false,
             is_restoring: false,
+            shows_keys: true,
             requires_tls: false,
             is_etcd_enabled: false,
             awaits_etcd_data: false,
             awaits_native_data: false,
         };
-        let view = crate::router::tests::view(1, 1);
+        let mut view = crate::router::tests::view(1, 1);
+        (view.members[2].online, view.members[2].last_contact_ms) = (false, Some(40));
         let diagnosis = diagnose(&input, &view, Vec::new());
         let headline = headline(&input, &view, &diagnosis);
         let result = overview(&input, &view, &diagnosis, headline);
         assert_eq!(result.disk.unwrap().node, "node1");
         assert_eq!(result.load.unwrap().share, Some(0.1));
+        let working = result.links.iter().filter(|link| link.state == "ok" || link.round_trip_us.is_some());
+        let working = Vec::from_iter(working.map(|link| (&*link.from, &*link.to)));
+        assert_eq!(working, [("node1", "node2"), ("node2", "node1")]);
     }
 }

@@ -1,7 +1,7 @@
 //! Builds the partition section of the overview: the key range, leader and replicas of each partition.
 
 use crate::diagnostics::{DiagnosticInput, member_status};
-use crate::text::bytes;
+use crate::text::{boundary, bytes};
 use mareedb_api::v1;
 use mareedb_api::values::MemberStatus;
 use mareedb_ipc::wire::ETCD_GROUP;
@@ -31,9 +31,12 @@ pub(super) fn partitions(input: &DiagnosticInput<'_>, view: &ClusterView) -> v1:
     });
     let state = if number == 0 {
         String::new()
-    } else if number == 1 && leaderless == 0 && fully_online == 0 {
+    } else if number == 1 && fully_online == 0 {
         let (online, all) = (online.count(), replicas().count());
-        format!(" {online} of its {all} replicas are online.")
+        let leader = if leaderless > 0 { " It has no leader." } else { "" };
+        format!("{leader} {online} of its {all} replicas {} online.", if online == 1 { "is" } else { "are" })
+    } else if number == 1 && leaderless > 0 {
+        " It has no leader.".to_owned()
     } else if leaderless > 0 {
         format!(" {} no leader.", count_with_verb(leaderless))
     } else if fully_online == number {
@@ -101,8 +104,8 @@ fn partition(input: &DiagnosticInput<'_>, view: &ClusterView, group: &GroupView)
     let stats = report.map(|report| &report.stats);
     v1::Partition {
         id: group.id.0.into(),
-        start: key(&group.range.start),
-        end: key(&group.range.end),
+        start: boundary(&group.range.start),
+        end: boundary(&group.range.end),
         leader,
         // A partition without a metadata record holds all of its leader's native data.
         bytes: group.partition.as_ref().map_or(stats.and_then(flushed_bytes), |record| record.bytes),
@@ -125,37 +128,9 @@ fn flushed_bytes(stats: &v1::VitalsResponse) -> Option<u64> {
     all.checked_sub(stats.etcd.map_or(0, |etcd| etcd.disk_bytes)).filter(|native| *native > 0)
 }
 
-/// Formats a key for display, truncating it if it is long. As in the CLI, the key is escaped unless it is valid UTF-8
-/// without control characters.
-fn key(key: &[u8]) -> String {
-    const CHARS_MAX: usize = 40;
-    match std::str::from_utf8(key) {
-        Ok(text) if !text.chars().any(char::is_control) => match text.char_indices().nth(CHARS_MAX) {
-            Some((end, _)) => format!("{}…", &text[..end]),
-            None => text.to_owned(),
-        },
-        _ if key.len() > CHARS_MAX => format!("{}…", key[..CHARS_MAX].escape_ascii()),
-        _ => key.escape_ascii().to_string(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn binary_boundaries_are_escaped() {
-        assert_eq!(key(b""), "");
-        assert_eq!(key("café/1".as_bytes()), "café/1");
-        assert_eq!(key(b"user/\x80\xff"), r"user/\x80\xff");
-        assert_eq!(key(b"a\x00"), r"a\x00");
-    }
-
-    #[test]
-    fn long_boundaries_are_truncated_between_characters() {
-        assert_eq!(key("é".repeat(41).as_bytes()), "é".repeat(40) + "…");
-        assert_eq!(key(&[0xff; 41]), r"\xff".repeat(40) + "…");
-    }
 
     #[test]
     fn the_size_excludes_etcd_keys_and_is_unknown_before_the_first_flush() {

@@ -188,17 +188,21 @@ fn rejected(input: &DiagnosticInput<'_>, me: &NodeIdentity, reason: &Reason) -> 
 }
 
 /// Returns a finding if a partition or the etcd group has too few online voters for a quorum.
-fn partition_without_quorum(view: &ClusterView) -> Option<v1::Reason> {
+fn partition_without_quorum(input: &DiagnosticInput<'_>, view: &ClusterView) -> Option<v1::Reason> {
     let lost = view.data_groups().iter().filter(|group| has_lost_majority(view, group)).map(|group| group.id);
     let recover = format!("maree-db-cli partition recover {}", lost.clone().next()?.label());
     let which = some_of(lost);
-    let explanation = "The affected keys cannot be read or written. Other partitions remain available. No acknowledged writes \
-         are lost.";
+    let keys = super::quorum::keys(input, view, |group| has_lost_majority(view, group));
+    let explanation = format!(
+        "Too few replicas of {which} are online. {} Other partitions remain available. No acknowledged writes are \
+         lost.",
+        super::quorum::advice(view)
+    );
     let found = finding("NO_QUORUM", format!("too few voters of {which} are online: start the nodes that are down"))
         .level(level::BAD);
     Some(
         found
-            .with_summary(format!("Too few replicas of {which} are online"), explanation)
+            .with_summary(format!("Reads and writes are blocked for {keys}"), explanation)
             .with_command("List the affected keys and their nodes:", "maree-db-cli partition list")
             .with_command("If those nodes are permanently lost, review a recovery:", recover)
             .with_runbook("docs/runbooks/lost-partition.md"),
@@ -218,7 +222,7 @@ fn no_leadership(input: &DiagnosticInput<'_>, view: &ClusterView, voters: &Voter
     let meta_leader = crate::view::cluster_leader(view);
     if view.members.is_empty() || meta.is_none() {
         Some(starting())
-    } else if let Some(found) = meta_leader.and_then(|_| partition_without_quorum(view)) {
+    } else if let Some(found) = meta_leader.and_then(|_| partition_without_quorum(input, view)) {
         Some(found)
     } else if online < quorum {
         let message = format!(

@@ -2,8 +2,9 @@
 
 use super::explain::level;
 use super::findings::{Voters, is_voter};
-use super::{CHAIN_MISMATCH, Diagnosis, DiagnosticInput};
+use super::{CHAIN_MISMATCH, Diagnosis, DiagnosticInput, quorum};
 use crate::text::{count, duration, list};
+use crate::view::lacks_majority;
 use mareedb_api::v1;
 use mareedb_api::values::Verdict;
 use mareedb_ipc::wire::peer::DownReason;
@@ -106,25 +107,18 @@ fn no_quorum(input: &DiagnosticInput<'_>, view: &ClusterView) -> Headline {
         let silent = silent.map_or("yet".to_owned(), |ms| format!("for {}", duration(ms)));
         let title = format!("You are connected to {}, which is isolated", view.me.name);
         let text = format!(
-            "It has not heard from any peer {silent}. The other nodes may still be available: check from one of them."
+            "Reads and writes are blocked on this node, which has not heard from any peer {silent}. The other nodes \
+             may still be available: check from one of them."
         );
         return Headline::new(level::BAD, title, text).without_details();
     }
     let title = format!("No quorum: {} of {} nodes are down", voters.total - voters.online, voters.total);
-    let names: Vec<&str> = offline().map(|member| member.name.as_str()).collect();
-    let missing = voters.quorum().saturating_sub(voters.online);
-    let start = match names.as_slice() {
-        names if missing >= names.len() => format!("Start {}.", list(names)),
-        [first @ .., last] => {
-            let enough = match missing {
-                1 => "one of them is".to_owned(),
-                some => format!("{some} of them are"),
-            };
-            format!("Start {} or {last}: {enough} enough.", first.join(", "))
-        }
-        [] => String::new(),
-    };
-    let text = format!("{start} No acknowledged writes are lost.");
+    let mut advice = quorum::advice(view);
+    if !quorum::restores_all_keys(view) {
+        let keys = quorum::keys(input, view, |group| lacks_majority(view, group));
+        advice = format!("{advice} A quorum alone may not restore {keys}.");
+    }
+    let text = format!("Reads and writes are blocked. {advice} No acknowledged writes are lost.");
     Headline::new(level::BAD, title, text)
 }
 
@@ -145,10 +139,15 @@ fn available(view: &ClusterView, diagnosis: &Diagnosis) -> Headline {
     let names = view.members.iter().map(|member| &member.name);
     let quarantined = names.filter(|name| diagnosis.quarantined.contains(name));
     let quarantined: Vec<&str> = quarantined.map(String::as_str).collect();
+    let slow = problems.iter().filter(|reason| reason.code == "DISK_SLOW");
+    let slow: Vec<&str> = slow.filter_map(|reason| reason.node.as_deref()).collect();
     let problem = match (down.as_slice(), first_problem) {
         ([], None) => return healthy(view, online),
         ([], Some(first)) if first.code == CHAIN_MISMATCH && quarantined.len() > 1 => {
             format!("the replicas on {} are quarantined", list(&quarantined))
+        }
+        ([], Some(first)) if first.code == "DISK_SLOW" && slow.len() > 1 => {
+            format!("the disks of {} are slow", list(&slow))
         }
         ([], Some(first)) => as_clause(&first.headline),
         ([one], _) => format!("{one} is down"),

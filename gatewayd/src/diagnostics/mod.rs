@@ -11,6 +11,7 @@ mod findings;
 mod headline;
 mod node_reports;
 mod placement;
+mod quorum;
 mod security;
 mod transactions;
 
@@ -51,6 +52,8 @@ pub(crate) struct DiagnosticInput<'a> {
     pub(crate) is_bft: bool,
     /// Whether a restore is in progress.
     pub(crate) is_restoring: bool,
+    /// Whether findings may show keys (`server.show_keys`).
+    pub(crate) shows_keys: bool,
     /// Whether this node requires TLS.
     pub(crate) requires_tls: bool,
     /// Whether the etcd API is enabled on this node.
@@ -94,7 +97,7 @@ impl DiagnosticInput<'_> {
 
     /// Returns whether the online member `third` has had contact with `other` since this node lost it. If so, only this
     /// node's link to `other` is down.
-    fn still_reaches(&self, third: &MemberView, other: &MemberView) -> bool {
+    pub(crate) fn still_reaches(&self, third: &MemberView, other: &MemberView) -> bool {
         // This node is connected to the member's address, but has no hello from the member: a different node responds
         // there, so a report of contact with the member is outdated.
         if other.last_contact_ms.is_none() && other.version.is_empty() && self.down_reason(&other.addr).is_none() {
@@ -192,9 +195,9 @@ impl Diagnosis {
 /// `report_findings` is the result of [`report_findings`].
 pub(crate) fn diagnose(input: &DiagnosticInput<'_>, view: &ClusterView, report_findings: Vec<v1::Reason>) -> Diagnosis {
     let (mut verdict, mut reasons) = findings::verdict(input, view);
+    let report_findings = report_findings.into_iter().filter(|found| node_reports::is_current(input, view, found));
     // A node with a full disk cannot acknowledge writes, so the finding affects the verdict.
-    let (full, report_findings): (Vec<_>, Vec<_>) =
-        report_findings.into_iter().partition(|found| found.code == "DISK_FULL");
+    let (full, report_findings): (Vec<_>, Vec<_>) = report_findings.partition(|found| found.code == "DISK_FULL");
     let (expiring, report_findings): (Vec<_>, Vec<_>) = report_findings
         .into_iter()
         .partition(|found| found.code == security::CERTIFICATE_EXPIRES && found.level == level::WARN);

@@ -8,6 +8,7 @@ use crate::text::{micros, sanitize, sentence};
 use mareedb_api::v1;
 use mareedb_api::values::MemberStatus;
 use mareedb_ipc::Role;
+use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
 
 const CRASH_LOOP: &str = "docs/runbooks/crash-loop.md";
@@ -50,6 +51,15 @@ pub(crate) fn report_findings(input: &DiagnosticInput<'_>, view: &ClusterView) -
     found.extend(cut_links(input, view));
     found.extend(super::security::findings(input, view));
     found
+}
+
+/// Returns whether a finding from a member's last report still applies. A stopped node has none. An unreachable one
+/// keeps those that can explain its silence, such as a crash loop or an expired certificate.
+pub(super) fn is_current(input: &DiagnosticInput<'_>, view: &ClusterView, found: &v1::Reason) -> bool {
+    found.node.as_deref().and_then(|node| view.member_named(node)).is_none_or(|member| {
+        let is_stopped = input.down_reason(&member.addr) == Some(DownReason::Refused);
+        member.online || !(is_stopped || found.code.starts_with("DISK_"))
+    })
 }
 
 /// Returns the finding for a node that has less free disk space than the reserve for deletes and their cleanup.

@@ -35,6 +35,8 @@ const _: () = assert!(2_160 * SAMPLE_BYTES_MAX + REMAINDER_BYTES_MAX < BFT_RESPO
 /// Maximum size of one part of a slow request's trace. Its key takes at most 400 bytes, and each step about 30.
 const SLOW_PART_BYTES_MAX: usize = 2 << 10;
 const SLOW_STEPS_MAX: usize = 64;
+/// Maximum size of a journal.
+const JOURNAL_BYTES_MAX: usize = 256 << 10;
 /// Maximum size of the rest of a response, which describes daemons, rings and replicas.
 const REMAINDER_BYTES_MAX: usize = 256 << 10;
 /// The limits on a daemon's name and threads. The overview repeats the name for each thread (BFT-14).
@@ -123,13 +125,14 @@ pub(crate) enum StatsError {
 
 pub(crate) async fn query_stats(client: &mut Client, request: v1::VitalsRequest) -> Result<NodeReport, StatsError> {
     let started = Instant::now();
-    let includes_others = request.others;
+    let (includes_others, includes_journal) = (request.others, request.journal_since_unix_ms.is_some());
     let read = async {
         client.grpc.ready().await.map_err(|error| tonic::Status::unavailable(error.to_string()))?;
         let path = PathAndQuery::from_static("/mareedb.v1.Vitals/Read");
         let mut response: v1::VitalsResponse =
             client.grpc.unary(tonic::Request::new(request), path, LimitedCodec::new(client.parts)).await?.into_inner();
         response.others.retain(|_| includes_others);
+        response.journal.take_if(|_| !includes_journal);
         Ok::<_, tonic::Status>(response)
     };
     match timeout(RESPONSE_TIMEOUT, read).await {
@@ -150,6 +153,7 @@ pub(crate) async fn query_stats(client: &mut Client, request: v1::VitalsRequest)
 fn bounded(mut stats: v1::VitalsResponse) -> Option<v1::VitalsResponse> {
     let (mut samples, mut slow, mut others) =
         (std::mem::take(&mut stats.samples), std::mem::take(&mut stats.slow), std::mem::take(&mut stats.others));
+    let journal = stats.journal.take().filter(|journal| journal.encoded_len() <= JOURNAL_BYTES_MAX);
     if stats.encoded_len() > REMAINDER_BYTES_MAX {
         return None;
     }
@@ -163,7 +167,7 @@ fn bounded(mut stats: v1::VitalsResponse) -> Option<v1::VitalsResponse> {
     for node in &mut others {
         node.samples.retain(is_valid);
     }
-    Some(v1::VitalsResponse { samples, slow, others, ..stats })
+    Some(v1::VitalsResponse { samples, slow, others, journal, ..stats })
 }
 
 /// Shortens the lists whose items take far more memory in an overview or a diagnosis than in the response.

@@ -1,18 +1,21 @@
-//! Collects and exchanges node statistics for the console: activity samples, daemon status and the slowest requests.
+//! Collects and exchanges node statistics for the console: activity samples, events, daemon status and the slowest
+//! requests (ADR 83).
 //!
-//! A node stores its own samples in memory that outlives gatewayd. It also caches the last hour of every peer, so that
-//! a failed node's history remains available. Nothing here is stored on disk. Client requests depend only on the disk
-//! space and the limits on etcd transactions, which are passed on to the router.
+//! A node stores its own samples and its journal of events in memory that outlives gatewayd. It also copies the samples
+//! of every peer, so that a failed node's history remains available. Nothing here is stored on disk. Client requests
+//! depend only on the disk space and the limits on etcd transactions, which are passed on to the router.
 
 mod poll;
 
 mod counters;
 mod etcd;
+pub(crate) mod journal;
 pub(crate) mod load;
+mod observer;
+mod peer_samples;
 mod recorder;
 
 pub(crate) use counters::FAILURES;
-pub(crate) use recorder::median_step_us;
 
 use crate::daemons::StatusPages;
 use crate::diagnostics::NodeReport;
@@ -21,17 +24,20 @@ use crate::status;
 use crate::telemetry::metrics::DISK;
 use counters::quantile_us;
 use etcd::CompactionTimer;
+use journal::Journal;
 use mareedb_api::v1;
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{Cell, EtcdUsage, SampleStore, Series};
+use observer::Observer;
 use parking_lot::Mutex;
+use peer_samples::PeerSamples;
 use poll::Poller;
 use recorder::Recorder;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval_at};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 /// Interval at which this node is sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,7 +48,7 @@ const WATCHED_FOR: Duration = Duration::from_secs(5);
 /// Maximum number of slow-request parts cached per node. A node retains 20 per minute, but also reports some that it
 /// later replaces.
 const SLOW_PARTS_MAX: usize = 10_000;
-/// Retention period for the statistics of all nodes.
+/// Retention period for reports and slow requests.
 const HOUR_MS: u64 = 3_600_000;
 /// How far a peer's clock may be ahead, for example because of a wrong time zone. Samples further in the future are
 /// dropped.
@@ -51,18 +57,23 @@ const CLOCK_AHEAD_MAX_MS: u64 = 2 * HOUR_MS;
 const RESTARTS_MS: u64 = 600_000;
 /// Window over which current activity is reported. A single second would be mostly noise.
 const RECENT_MS: u64 = 5_000;
-/// Minimum lifetime of a cached series. Otherwise a series is cached for one sample interval, because older data would
-/// make a node appear down.
-const FRESH_MS_MIN: u64 = 3_000;
+/// Age of the last poll at which a history waits for a new one. It exceeds the interval while the console is in use.
+const POLL_AGE_MAX: Duration = Duration::from_millis(2_500);
 
 /// The statistics of this node and its peers.
 pub struct NodeStats {
     router: Arc<Router>,
     status_pages: Arc<StatusPages>,
     recorder: Mutex<Recorder>,
+    store: Arc<SampleStore>,
+    /// Locked before `journal`, which it writes.
+    observer: Mutex<Observer>,
+    journal: Mutex<Journal>,
     cache: Mutex<Cache>,
     /// Polls the peers. It has its own lock, which is held while waiting for their responses.
     poller: tokio::sync::Mutex<Poller>,
+    /// When all peers were last polled together.
+    polled_at: Mutex<Option<Instant>>,
     watched_until: Mutex<Instant>,
     compaction_timer: Mutex<CompactionTimer>,
 }
@@ -72,19 +83,9 @@ struct Cache {
     reports: BTreeMap<String, NodeReport>,
     /// When each member was last seen offline, or was first observed.
     last_offline_ms: BTreeMap<String, u64>,
-    /// Ten-second samples by node and time, including those of this node and of unreachable nodes.
-    hours: BTreeMap<String, BTreeMap<u64, v1::Sample>>,
+    samples: PeerSamples,
     /// Parts of slow requests, by the node that reported them.
     slow: BTreeMap<String, BTreeMap<SlowKey, v1::SlowPart>>,
-    /// Cached samples for windows other than the last hour.
-    series: BTreeMap<Series, CachedSeries>,
-}
-
-/// The cached result of fetching a series from all nodes.
-struct CachedSeries {
-    at_ms: u64,
-    window_ms: u64,
-    samples: SamplesByNode,
 }
 
 /// The end time, duration and write number of a slow-request part. The key deduplicates parts that a node resends after
@@ -95,40 +96,84 @@ type SlowKey = (u64, u64, u64);
 pub(crate) type SamplesByNode = BTreeMap<String, Vec<v1::Sample>>;
 
 impl NodeStats {
-    /// Creates the statistics, resuming from the samples that the previous gatewayd process left in `store`.
+    /// Creates the statistics, resuming from what the previous gatewayd process left in `store`.
     pub fn new(router: Arc<Router>, status_pages: Arc<StatusPages>, store: SampleStore) -> Arc<NodeStats> {
         router.disk_space.attach(status_pages.clone());
-        let recorder = Recorder::new(store, &router, &status_pages, wall_ms());
+        let store = Arc::new(store);
+        let recorder = Recorder::new(store.clone(), &router, &status_pages, wall_ms());
         Arc::new(NodeStats {
             router,
             status_pages,
             recorder: Mutex::new(recorder),
+            observer: Mutex::default(),
+            journal: Mutex::new(Journal::load(&store)),
+            store,
             cache: Mutex::default(),
             poller: tokio::sync::Mutex::default(),
+            polled_at: Mutex::default(),
             watched_until: Mutex::new(Instant::now()),
             compaction_timer: Mutex::default(),
         })
     }
 
-    /// Samples this node and polls its peers until the node stops.
+    /// Records samples and events, and polls the peers, until the node stops.
     pub async fn run(self: Arc<NodeStats>, mut stopping: watch::Receiver<bool>) {
-        let mut ticks = interval_at(Instant::now() + START_DELAY, SAMPLE_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        loop {
-            tokio::select! {
-                _ = ticks.tick() => {}
-                _ = stopping.wait_for(|stopping| *stopping) => return,
-            }
-            self.record_samples(wall_ms());
-            let is_watched = *self.watched_until.lock() > Instant::now() || self.router.disk_space.is_any_low();
-            tokio::select! {
-                () = async { self.poller.lock().await.poll(&self.router, &self, is_watched).await } => {}
-                _ = stopping.wait_for(|stopping| *stopping) => return,
-            }
+        tokio::select! {
+            () = self.sample() => {}
+            () = self.poll_peers() => {}
+            () = self.observe_views() => {}
+            _ = stopping.wait_for(|stopping| *stopping) => {}
         }
     }
 
-    /// Records the local samples that are due and caches them alongside those of the peers.
+    async fn sample(&self) {
+        let mut ticks = ticks();
+        loop {
+            ticks.tick().await;
+            self.record_samples(wall_ms());
+            self.journal.lock().save(&self.store, wall_ms());
+        }
+    }
+
+    /// Polls the peers. A slow one does not delay this node's samples.
+    async fn poll_peers(&self) {
+        let mut ticks = ticks();
+        loop {
+            ticks.tick().await;
+            let is_watched = *self.watched_until.lock() > Instant::now() || self.router.disk_space.is_any_low();
+            self.poller.lock().await.poll(&self.router, self, is_watched).await;
+        }
+    }
+
+    /// Records each change of the cluster view in the journal.
+    async fn observe_views(&self) {
+        let mut views = self.router.calls().watch_view();
+        let mut metadata_since = None;
+        while views.changed().await.is_ok() {
+            let Some(view) = views.borrow_and_update().clone() else { continue };
+            let (now_ms, unreachable) = (wall_ms(), self.router.peers().unreachable());
+            let mut observer = self.observer.lock();
+            // This detects a restart of consensusd even if its first views were skipped.
+            let since = self.router.calls().metadata_since();
+            if std::mem::replace(&mut metadata_since, since) != since {
+                observer.interrupt(now_ms);
+            }
+            observer.observe_view(&mut self.journal.lock(), &view, &unreachable, now_ms);
+        }
+    }
+
+    /// Records the daemon restarts and slow disks that the nodes have reported.
+    pub(crate) fn observe_reports(&self, reports: &BTreeMap<String, NodeReport>, now_ms: u64) {
+        let samples = self.samples(Series::TenSeconds, now_ms, observer::DISK_SAMPLES_MS);
+        self.observer.lock().observe_reports(&mut self.journal.lock(), reports, &samples);
+    }
+
+    /// Returns the journal from `since_ms` on.
+    pub(crate) fn journal(&self, since_ms: u64) -> v1::Journal {
+        self.journal.lock().since(since_ms)
+    }
+
+    /// Records the local samples that are due.
     fn record_samples(&self, now_ms: u64) {
         self.router.metrics.partition_writes.rotate(now_ms);
         if let Some(view) = self.router.view() {
@@ -139,17 +184,7 @@ impl NodeStats {
             });
             *last_offline_ms = members.collect();
         }
-        let me = self.name();
-        let newest = self.cache.lock().newest_sample(&me, now_ms);
-        let hour_ago = now_ms.saturating_sub(HOUR_MS);
-        let samples = {
-            let mut recorder = self.recorder.lock();
-            recorder.record(&self.router, &self.status_pages, now_ms);
-            recorder.samples(Series::TenSeconds, newest.max(hour_ago), now_ms)
-        };
-        if !me.is_empty() && !samples.is_empty() {
-            self.cache.lock().add_samples(&me, samples);
-        }
+        self.recorder.lock().record(&self.router, &self.status_pages, now_ms);
     }
 
     /// Returns when each member was last seen offline, or was first observed.
@@ -159,19 +194,16 @@ impl NodeStats {
 
     /// Returns each node's daemon restart counts over the last ten minutes.
     pub(crate) fn restarts(&self, now_ms: u64) -> BTreeMap<String, [u32; 3]> {
-        let since = now_ms.saturating_sub(RESTARTS_MS);
-        let cache = self.cache.lock();
-        let hours = cache.hours.iter();
-        let restarts = hours.map(|(node, hour)| {
+        let restarts = self.samples(Series::TenSeconds, now_ms, RESTARTS_MS).into_iter().map(|(node, samples)| {
             let count = |daemon: usize| {
-                let counts = hour.range(since..).filter_map(|(_, sample)| sample.restarts.get(daemon));
+                let counts = samples.iter().filter_map(|sample| sample.restarts.get(daemon));
                 counts.copied().fold((0, None), |(sum, before), now| {
                     // A count that has decreased was reset by a node restart.
                     let increase = before.map_or(0, |before| now.checked_sub(before).unwrap_or(now));
                     (sum + increase, Some(now))
                 })
             };
-            (node.clone(), [0, 1, 2].map(|daemon| count(daemon).0))
+            (node, [0, 1, 2].map(|daemon| count(daemon).0))
         });
         restarts.collect()
     }
@@ -181,11 +213,23 @@ impl NodeStats {
         *self.watched_until.lock() = Instant::now() + WATCHED_FOR;
     }
 
+    /// Polls the peers, unless that has just been done.
+    pub(crate) async fn refresh(&self) {
+        let is_due = || self.polled_at.lock().is_none_or(|at| at.elapsed() > POLL_AGE_MAX);
+        if is_due() {
+            let mut poller = self.poller.lock().await;
+            // Another task may have polled in the meantime.
+            if is_due() {
+                poller.poll(&self.router, self, true).await;
+            }
+        }
+    }
+
     /// Builds the response to a peer's statistics request.
     pub(crate) fn respond(&self, request: &v1::VitalsRequest) -> v1::VitalsResponse {
         let now_ms = wall_ms();
         let mut response = self.local_stats(now_ms);
-        let requested = Series::ALL.into_iter().find(|series| series.step_ms() == u64::from(request.step_s) * 1_000);
+        let requested = series_of(request.step_s);
         if let Some(series) = requested {
             let recorder = self.recorder.lock();
             response.samples = recorder.samples(series, request.since_unix_ms, now_ms);
@@ -197,12 +241,19 @@ impl NodeStats {
         if request.anonymous {
             response.anonymous = self.router.access.anonymous.recent(&response.node);
         }
+        response.journal = request.journal_since_unix_ms.map(|since_ms| self.journal(since_ms));
         if request.others {
-            let others = self.cache.lock();
-            let others = others.hours.iter().filter(|(node, _)| **node != response.node);
-            response.others = others
-                .map(|(node, hour)| v1::NodeSamples { node: node.clone(), samples: hour.values().cloned().collect() })
-                .collect();
+            let copies = &self.cache.lock().samples;
+            response.others = match requested.filter(|_| !request.others_of.is_empty()) {
+                Some(series) => {
+                    let (node, samples) = (request.others_of.clone(), copies.of(series, &request.others_of, 0));
+                    vec![v1::NodeSamples { node, samples, step_s: request.step_s }]
+                }
+                None => {
+                    let hour = copies.all(Series::TenSeconds, hour_ago).into_iter();
+                    hour.map(|(node, samples)| v1::NodeSamples { node, samples, step_s: 0 }).collect()
+                }
+            };
         }
         response
     }
@@ -263,33 +314,28 @@ impl NodeStats {
         self.router.set_peers_txn_elements(reports.filter_map(|report| report.stats.etcd_txn_elements_max));
     }
 
-    /// Stores a peer's report.
+    /// Stores a peer's report, which has the samples of `Series::Seconds`.
     fn store_report(&self, node: &str, mut report: NodeReport) {
-        let samples = std::mem::take(&mut report.stats.samples);
-        let histories = std::mem::take(&mut report.stats.others);
+        self.store_samples(Series::Seconds, node, std::mem::take(&mut report.stats.samples));
         let view = self.router.view();
-        let me = view.as_ref().map(|view| view.me.name.clone());
-        let is_member = |name: &str| {
-            let view = view.as_ref();
-            view.is_some_and(|view| view.member_named(name).is_some())
-        };
+        let is_member = |name: &str| view.as_ref().is_some_and(|view| view.member_named(name).is_some());
         self.router.disk_space.report(node, &report.stats, is_member);
-        let histories = histories.into_iter().filter(|history| is_member(&history.node));
         let mut cache = self.cache.lock();
-        cache.add_samples(node, samples);
         cache.add_slow_parts(node, std::mem::take(&mut report.stats.slow));
-        for history in histories {
-            if Some(&history.node) == me.as_ref() {
-                self.recorder.lock().restore(&history.samples);
-            }
-            cache.add_samples(&history.node, history.samples);
-        }
         cache.reports.insert(node.to_owned(), report);
     }
 
+    /// Stores samples that a peer has sent. They may be its copy of this node's.
+    fn store_samples(&self, series: Series, node: &str, samples: Vec<v1::Sample>) {
+        if node == self.name() {
+            self.recorder.lock().restore(series, samples, wall_ms());
+        } else {
+            self.cache.lock().samples.add(series, node, samples, wall_ms());
+        }
+    }
+
     /// Returns the times from which to request a peer's samples and slow requests: those of the newest cached entries.
-    /// Samples go back at most an hour.
-    fn poll_cursors(&self, node: &str) -> (u64, u64) {
+    fn poll_cursors(&self, series: Series, node: &str) -> (u64, u64) {
         let cache = self.cache.lock();
         // Use the peer's own clock. Later entries were recorded before that clock was set back, and would hide newer
         // data.
@@ -298,8 +344,8 @@ impl NodeStats {
         let slow = cache.slow.get(node);
         let slow = slow.and_then(|parts| parts.range(..=(now_ms, u64::MAX, u64::MAX)).next_back());
         let slow = slow.map_or(0, |((at, ..), _)| *at);
-        let hour_ago = wall_ms().saturating_sub(HOUR_MS);
-        (cache.newest_sample(node, now_ms).max(hour_ago), slow)
+        let oldest = wall_ms().saturating_sub(series.retention_ms());
+        (cache.samples.newest(series, node, now_ms).max(oldest), slow)
     }
 
     /// Returns the last hour's slow-request parts, by the node that recorded them.
@@ -324,42 +370,12 @@ impl NodeStats {
         reports
     }
 
-    /// Returns the cached ten-second samples of all nodes for the last hour.
-    pub(crate) fn hour(&self) -> SamplesByNode {
-        let cache = self.cache.lock();
-        let hours = cache.hours.iter();
-        hours.map(|(node, hour)| (node.clone(), hour.values().cloned().collect())).collect()
-    }
-
-    /// Returns the last `window_ms` of a series from all nodes that respond.
-    pub(crate) async fn series(&self, series: Series, now_ms: u64, window_ms: u64) -> SamplesByNode {
-        let fresh_ms = series.step_ms().max(FRESH_MS_MIN);
-        let known = |cache: &Cache| {
-            let cached = cache.series.get(&series)?;
-            // The clock may have been set back.
-            let is_fresh = now_ms.abs_diff(cached.at_ms) < fresh_ms;
-            (is_fresh && cached.window_ms >= window_ms).then(|| cached.samples.clone())
-        };
-        let mut samples = known(&self.cache.lock());
-        if samples.is_none() {
-            let poller = self.poller.lock().await;
-            // Another task may have filled the cache in the meantime.
-            samples = known(&self.cache.lock());
-            if samples.is_none() {
-                let mut fetched = poller.series(series, now_ms.saturating_sub(window_ms)).await;
-                // Cache the local samples too. Reading thousands of them takes milliseconds and delays clients.
-                fetched.insert(self.name(), self.local_series(series, now_ms, window_ms));
-                let cached = CachedSeries { at_ms: now_ms, window_ms, samples: fetched.clone() };
-                self.cache.lock().series.insert(series, cached);
-                samples = Some(fetched);
-            }
-        }
-        samples.unwrap_or_default()
-    }
-
-    fn local_series(&self, series: Series, now_ms: u64, window_ms: u64) -> Vec<v1::Sample> {
-        let recorder = self.recorder.lock();
-        recorder.samples(series, now_ms.saturating_sub(window_ms), now_ms)
+    /// Returns the last `window_ms` of a series for all nodes, including those that no longer respond.
+    pub(crate) fn samples(&self, series: Series, now_ms: u64, window_ms: u64) -> SamplesByNode {
+        let after_ms = now_ms.saturating_sub(window_ms);
+        let mut samples = self.cache.lock().samples.all(series, after_ms);
+        samples.insert(self.name(), self.recorder.lock().samples(series, after_ms, now_ms));
+        samples
     }
 
     /// Returns the name of this node.
@@ -367,6 +383,17 @@ impl NodeStats {
         let view = self.router.view();
         view.map_or_else(String::new, |view| view.me.name.clone())
     }
+}
+
+fn ticks() -> Interval {
+    let mut ticks = interval_at(Instant::now() + START_DELAY, SAMPLE_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    ticks
+}
+
+/// Returns the series whose interval is `step_s` seconds.
+fn series_of(step_s: u32) -> Option<Series> {
+    Series::ALL.into_iter().find(|series| series.step_ms() == u64::from(step_s) * 1_000)
 }
 
 /// Merges several samples into one.
@@ -386,36 +413,8 @@ fn sum(samples: &[v1::Sample]) -> v1::Sample {
 }
 
 impl Cache {
-    /// Returns the end time of a node's newest sample at or before `now_ms`, or 0 if there is none.
-    fn newest_sample(&self, node: &str, now_ms: u64) -> u64 {
-        let hour = self.hours.get(node);
-        let newest = hour.and_then(|hour| hour.range(..=now_ms).next_back());
-        newest.map_or(0, |(at, _)| *at)
-    }
-
-    /// Adds a node's samples and evicts data older than an hour.
-    fn add_samples(&mut self, node: &str, samples: Vec<v1::Sample>) {
-        let now_ms = wall_ms();
-        let oldest = now_ms.saturating_sub(HOUR_MS);
-        // Accept one sample per ten-second span, which is all that a correct node produces.
-        let is_span = |at: u64| at.is_multiple_of(Series::TenSeconds.step_ms());
-        let samples = samples.into_iter().filter(|sample| {
-            let at = sample.at_unix_ms;
-            is_span(at) && at <= now_ms + CLOCK_AHEAD_MAX_MS
-        });
-        let hour = self.hours.entry(node.to_owned()).or_default();
-        hour.extend(samples.map(|sample| (sample.at_unix_ms, sample)));
-        self.evict_before(oldest);
-    }
-
     /// Evicts data from before `oldest`, including that of nodes that no longer report.
     fn evict_before(&mut self, oldest: u64) {
-        self.hours.retain(|_, hour| {
-            while let Some(first) = hour.first_entry().filter(|first| *first.key() < oldest) {
-                first.remove();
-            }
-            !hour.is_empty()
-        });
         self.slow.retain(|_, parts| {
             while let Some(first) = parts.first_entry().filter(|first| first.key().0 < oldest) {
                 first.remove();

@@ -8,7 +8,8 @@ use crate::telemetry::metrics::STEPS;
 use mareedb_api::v1;
 use mareedb_ipc::{Cell, DaemonStatus, Gauge, Role, SampleStore, Series};
 use prost::Message;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -17,7 +18,7 @@ const MINUTE_SNAPSHOTS: usize = 7;
 
 /// Writes the samples of this node.
 pub(crate) struct Recorder {
-    store: SampleStore,
+    store: Arc<SampleStore>,
     /// The current span of each series, with the counters at its start.
     spans: [Span; Series::ALL.len()],
     /// Counter snapshots taken every ten seconds, newest last.
@@ -38,17 +39,19 @@ struct Span {
     counters: Counters,
     /// The peak load in this span and the resource that had it.
     load: (u32, u32),
+    /// When the first and the last failed request of this span were noticed.
+    failures_ms: Option<(u64, u64)>,
 }
 
 impl Recorder {
-    pub(crate) fn new(store: SampleStore, router: &Router, status_pages: &StatusPages, now_ms: u64) -> Recorder {
+    pub(crate) fn new(store: Arc<SampleStore>, router: &Router, status_pages: &StatusPages, now_ms: u64) -> Recorder {
         let counters = Counters::now(router, status_pages);
         let mut recorder = Recorder {
             store,
             spans: Series::ALL.map(|series| Span {
                 number: now_ms / series.step_ms(),
                 counters: counters.clone(),
-                load: (0, 0),
+                ..Span::default()
             }),
             minute: VecDeque::from([counters]),
             cpu: CpuMeter::default(),
@@ -66,16 +69,19 @@ impl Recorder {
     pub(crate) fn record(&mut self, router: &Router, status_pages: &StatusPages, now_ms: u64) {
         let (load, resource) = busiest(router, status_pages, &mut self.cpu);
         let load = (load, resource as u32);
-        let mut counters = None;
+        let (counters, mut has_new_failures) = (Counters::now(router, status_pages), false);
         let is_new_minute = now_ms / 60_000 != self.spans[0].number / 60;
         for (series, span) in Series::ALL.into_iter().zip(&mut self.spans) {
             span.load = span.load.max(load);
             let number = now_ms / series.step_ms();
-            if number == span.number {
-                continue;
+            let sample = (number != span.number).then(|| counters.since(&span.counters).sample());
+            // The series of seconds comes first, and dates the failures for the others.
+            has_new_failures |= series == Series::Seconds && sample.as_ref().is_some_and(|it| it.failed > 0);
+            if has_new_failures {
+                span.failures_ms = Some((span.failures_ms.map_or(now_ms, |(first, _)| first), now_ms));
             }
-            let counters = counters.get_or_insert_with(|| Counters::now(router, status_pages));
-            let mut sample = counters.since(&span.counters).sample();
+            let Some(mut sample) = sample else { continue };
+            (sample.first_failure_unix_ms, sample.last_failure_unix_ms) = span.failures_ms.unwrap_or_default();
             // After a pause or a clock change, a span may be longer or shorter than the step of its series.
             let spans = number.checked_sub(span.number).unwrap_or(1);
             let span_ms = spans.saturating_mul(series.step_ms());
@@ -84,7 +90,7 @@ impl Recorder {
             (sample.load, sample.load_part) = span.load;
             add_gauges(&mut sample, router, status_pages);
             if series == Series::FiveMinutes {
-                let week = now_ms.saturating_sub(series.step_ms() * series.slots())..=now_ms;
+                let week = now_ms.saturating_sub(series.retention_ms())..=now_ms;
                 // The clock may have been set back.
                 self.free.retain(|(at, _)| week.contains(at));
                 self.free.push(free(&sample));
@@ -92,7 +98,7 @@ impl Recorder {
             if let Err(error) = self.store.put(series, number - 1, &encode(sample)) {
                 tracing::debug!(%error, "failed to store a statistics sample");
             }
-            *span = Span { number, counters: counters.clone(), load };
+            *span = Span { number, counters: counters.clone(), load, failures_ms: None };
             if series == Series::TenSeconds {
                 self.minute.push_back(counters.clone());
                 if self.minute.len() > MINUTE_SNAPSHOTS {
@@ -143,13 +149,15 @@ impl Recorder {
     }
 
     /// Restores this node's samples from a peer's cache, after the node has lost its shared memory.
-    pub(crate) fn restore(&self, samples: &[v1::Sample]) {
-        let series = Series::TenSeconds;
+    pub(crate) fn restore(&self, series: Series, samples: Vec<v1::Sample>, now_ms: u64) {
+        // Any other span would overwrite the slot of one of these.
+        let spans = now_ms.saturating_sub(series.retention_ms()) / series.step_ms()..now_ms / series.step_ms();
+        let stored: BTreeSet<u64> = self.store.read(series, spans.clone()).into_iter().map(|(span, _)| span).collect();
         for sample in samples {
             let span = (sample.at_unix_ms / series.step_ms()).saturating_sub(1);
-            if self.store.read(series, span..span + 1).is_empty() {
+            if spans.contains(&span) && !stored.contains(&span) {
                 // A sample that cannot be stored is fetched again after the next restart.
-                let _ = self.store.put(series, span, &encode(sample.clone()));
+                let _ = self.store.put(series, span, &encode(sample));
             }
         }
     }
@@ -157,15 +165,11 @@ impl Recorder {
 
 /// Returns a step's baseline latency: the median over the last hour, or 0 with less than a minute of data.
 fn baseline(hour: &[v1::Sample], step: usize) -> u64 {
-    median_step_us(hour, step, 6)
-}
-
-/// Returns a step's median latency, or 0 if fewer than `samples_min` samples measured it. `samples_min` must not be 0.
-pub(crate) fn median_step_us(samples: &[v1::Sample], step: usize, samples_min: usize) -> u64 {
-    let times = samples.iter().filter_map(|sample| sample.step_us.get(step));
+    const SAMPLES_MIN: usize = 6;
+    let times = hour.iter().filter_map(|sample| sample.step_us.get(step));
     let mut times: Vec<u64> = times.copied().filter(|us| *us > 0).collect();
     let middle = times.len() / 2;
-    if times.len() < samples_min {
+    if times.len() < SAMPLES_MIN {
         return 0;
     }
     *times.select_nth_unstable(middle).1
@@ -251,6 +255,23 @@ mod tests {
         assert_eq!(baseline(&hour, 0), 1_200);
         assert_eq!(baseline(&hour[..5], 0), 0);
         assert_eq!(baseline(&hour, 1), 0);
+    }
+
+    #[tokio::test]
+    async fn a_sample_says_in_which_seconds_requests_failed() {
+        let node = TestNode::new(Config::default());
+        let stats = node.stats();
+        let mut recorder = stats.recorder.lock();
+        let start_ms = wall_ms().next_multiple_of(10_000);
+        for second in 0..=10 {
+            if [4, 7].contains(&second) {
+                node.router.metrics.count_request("put", "NO_QUORUM", Duration::ZERO);
+            }
+            recorder.record(&node.router, &stats.status_pages, start_ms + second * 1_000);
+        }
+        let sample = recorder.samples(Series::TenSeconds, start_ms, start_ms + 10_000).remove(0);
+        let times = [sample.first_failure_unix_ms, sample.last_failure_unix_ms].map(|at| at - start_ms);
+        assert_eq!((sample.failed, times), (2, [4_000, 7_000]));
     }
 
     /// Reading a week of samples delays clients.

@@ -5,7 +5,7 @@ use crate::router::tests::{TestNode, view};
 use mareedb_api::v1::vitals_server::{Vitals as Service, VitalsServer};
 use mareedb_config::Config;
 use mareedb_ipc::wire::gateway::FromConsensus;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tonic::service::Routes;
@@ -75,59 +75,48 @@ async fn poll(node: &TestNode, stats: &NodeStats) {
     asker.poll(&node.router, stats, true).await;
 }
 
-#[tokio::test]
-async fn week_is_fetched_even_if_a_day_is_cached() {
-    const DAY_MS: u64 = 86_400_000;
-    let now_ms = wall_ms();
-    let week = move |request: &v1::VitalsRequest| {
-        let days = (0..7).map(|day| sample(now_ms, day * DAY_MS));
-        let since = request.since_unix_ms;
-        report(now_ms, days.filter(|day| day.at_unix_ms > since).collect()).stats
-    };
-    let (_node, stats, _serving) = node_with_peer(week).await;
-    let mut seen = Vec::new();
-    for days in [1, 7] {
-        let window_ms = days * DAY_MS;
-        let samples = stats.series(Series::FiveMinutes, now_ms, window_ms).await;
-        seen.push(samples["node2"].len());
-    }
-    assert_eq!(seen, [1, 7]);
+fn hour(stats: &NodeStats, now_ms: u64) -> SamplesByNode {
+    let mut hour = stats.samples(Series::TenSeconds, now_ms, HOUR_MS);
+    hour.retain(|_, samples| !samples.is_empty());
+    hour
+}
+
+/// Returns the sample of a series that ended most recently before `at_ms`.
+fn sample_of(series: Series, at_ms: u64) -> v1::Sample {
+    v1::Sample { at_unix_ms: at_ms / series.step_ms() * series.step_ms(), writes: 1, ..v1::Sample::default() }
 }
 
 #[tokio::test]
-async fn cached_series_expires_before_peers_appear_down() {
-    let requested = Arc::new(AtomicU64::new(0));
-    let counted = requested.clone();
-    let respond = move |_: &v1::VitalsRequest| {
-        counted.fetch_add(1, Ordering::Relaxed);
-        v1::VitalsResponse::default()
-    };
-    let (_node, stats, _serving) = node_with_peer(respond).await;
+async fn every_series_of_a_peer_outlasts_it() {
     let now_ms = wall_ms();
-    requested.store(0, Ordering::Relaxed);
-    // The cache must expire within three steps, after which a node would appear down, and when the clock is set back.
-    for at_ms in [now_ms, now_ms + 1_000, now_ms + 2 * STEP_MS, now_ms - HOUR_MS] {
-        stats.series(Series::TenSeconds, at_ms, 6 * HOUR_MS).await;
+    let is_dead = Arc::new(AtomicBool::new(false));
+    let has_died = is_dead.clone();
+    let respond = move |request: &v1::VitalsRequest| {
+        let series = series_of(request.step_s).filter(|_| !has_died.load(Ordering::Relaxed));
+        report(now_ms, Vec::from_iter(series.map(|series| sample_of(series, now_ms)))).stats
+    };
+    let (node, stats, _serving) = node_with_peer(respond).await;
+    is_dead.store(true, Ordering::Relaxed);
+    poll(&node, &stats).await;
+    for series in Series::ALL {
+        assert_eq!(stats.samples(series, now_ms, series.retention_ms())["node2"], [sample_of(series, now_ms)]);
     }
-    assert_eq!(requested.load(Ordering::Relaxed), 3);
 }
 
 #[tokio::test]
-async fn departed_node_is_evicted_after_an_hour() {
+async fn a_departed_node_is_evicted() {
     let (_node, stats) = node();
     let now_ms = wall_ms();
-    let old = now_ms - HOUR_MS - STEP_MS;
+    let old = now_ms - Series::TenSeconds.retention_ms() - STEP_MS;
     {
         let mut others = stats.cache.lock();
-        let hour = [(old, sample(old, 0))].into();
-        others.hours.insert("gone".into(), hour);
+        others.samples.add(Series::TenSeconds, "gone", vec![sample(old, 0)], old);
         let part = v1::SlowPart { at_unix_ms: old, ..v1::SlowPart::default() };
         others.slow.insert("gone".into(), [((old, 0, 0), part)].into());
     }
+    assert!(stats.samples(Series::TenSeconds, now_ms, HOUR_MS).contains_key("gone"));
     stats.store_report("node2", report(now_ms, vec![sample(now_ms, 0)]));
-    let hour = stats.hour();
-    let known: Vec<&String> = hour.keys().collect();
-    assert_eq!(known, ["node2"]);
+    assert!(!stats.samples(Series::TenSeconds, now_ms, HOUR_MS).contains_key("gone"));
     assert!(!stats.slow(now_ms).contains_key("gone"));
 }
 
@@ -140,14 +129,12 @@ async fn history_continues_after_the_clock_is_set_back() {
     stats.record_samples(ahead + STEP_MS);
     stats.record_samples(now_ms);
     stats.record_samples(now_ms + STEP_MS);
-    let hour = &stats.hour()["node1"];
-    let recent = hour.iter().find(|sample| sample.at_unix_ms <= now_ms + STEP_MS);
-    assert!(recent.is_some(), "no local sample after the clock change: {hour:?}");
+    assert!(hour(&stats, now_ms + STEP_MS).contains_key("node1"), "no local sample after the clock change");
     // A peer's clock is set back, so polling must resume from the earlier time.
     stats.store_report("node2", report(now_ms, vec![sample(now_ms, 0)]));
-    let earlier = now_ms - HOUR_MS / 2;
+    let earlier = now_ms - 300_000;
     stats.store_report("node2", report(earlier, Vec::new()));
-    assert!(stats.poll_cursors("node2").0 <= earlier);
+    assert!(stats.poll_cursors(Series::Seconds, "node2").0 <= earlier);
     // Parts that the peer resends are deduplicated.
     let part = v1::SlowPart { at_unix_ms: now_ms, took_us: 7, ..v1::SlowPart::default() };
     for _ in 0..2 {
@@ -155,21 +142,55 @@ async fn history_continues_after_the_clock_is_set_back() {
         again.stats.slow = vec![part.clone()];
         stats.store_report("node2", again);
     }
-    assert_eq!(stats.poll_cursors("node2").1, 0);
+    assert_eq!(stats.poll_cursors(Series::Seconds, "node2").1, 0);
     assert_eq!(stats.slow(now_ms)["node2"], [part]);
 }
 
 #[tokio::test]
-async fn history_is_restored_from_peers_even_after_the_first_sample() {
-    let (_node, stats) = node();
+async fn own_samples_and_those_of_a_failed_node_are_recovered_from_a_peer() {
     let now_ms = wall_ms();
-    stats.record_samples(now_ms);
-    stats.record_samples(now_ms + STEP_MS);
-    assert_eq!(stats.hour()["node1"].len(), 1);
-    let mut other = report(now_ms, Vec::new());
-    other.stats.others = vec![v1::NodeSamples { node: "node1".into(), samples: vec![sample(now_ms, HOUR_MS / 2)] }];
-    stats.store_report("node2", other);
-    assert_eq!(stats.hour()["node1"].len(), 2);
+    let respond = move |request: &v1::VitalsRequest| {
+        let samples = Vec::from_iter(series_of(request.step_s).map(|series| sample_of(series, now_ms)));
+        let others = vec![v1::NodeSamples { node: request.others_of.clone(), samples, step_s: request.step_s }];
+        v1::VitalsResponse { others, ..v1::VitalsResponse::default() }
+    };
+    let (_node, stats, _serving) = node_with_peer(respond).await;
+    for series in Series::ALL {
+        let samples = stats.samples(series, now_ms, series.retention_ms());
+        for node in ["node1", "node3"] {
+            assert_eq!(samples[node], [sample_of(series, now_ms)]);
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_last_hour_is_exchanged_with_release_0_4_0() {
+    let now_ms = wall_ms();
+    let copy = move |node: &str| v1::NodeSamples { node: node.into(), samples: vec![sample(now_ms, 0)], step_s: 0 };
+    let respond = move |_: &v1::VitalsRequest| v1::VitalsResponse {
+        others: vec![copy("node1"), copy("node3")],
+        ..v1::VitalsResponse::default()
+    };
+    let (_node, stats, _serving) = node_with_peer(respond).await;
+    assert_eq!(Vec::from_iter(hour(&stats, now_ms).into_keys()), ["node1", "node3"]);
+    assert!(stats.samples(Series::Seconds, now_ms, HOUR_MS).values().all(Vec::is_empty));
+    let request = v1::VitalsRequest { others: true, step_s: 10, ..v1::VitalsRequest::default() };
+    assert_eq!(stats.respond(&request).others, [copy("node3")]);
+}
+
+#[tokio::test]
+async fn the_journal_of_a_peer_is_saved_unless_its_clock_differs() {
+    for (offset_ms, expected) in [(0, 1), (60_000, 0)] {
+        let respond = move |_: &v1::VitalsRequest| {
+            let at_unix_ms = wall_ms() + offset_ms;
+            let periods = vec![v1::Period { kind: v1::PeriodKind::Observed.into(), ..v1::Period::default() }];
+            let journal = Some(v1::Journal { until_unix_ms: at_unix_ms, periods });
+            v1::VitalsResponse { at_unix_ms, journal, ..v1::VitalsResponse::default() }
+        };
+        let (node, stats, _serving) = node_with_peer(respond).await;
+        stats.journal.lock().save(&stats.store, wall_ms());
+        assert_eq!(node.stats().journal(0).periods.len(), expected);
+    }
 }
 
 #[tokio::test]
@@ -179,8 +200,11 @@ async fn memory_used_by_peer_reports_is_bounded() {
         let wide = v1::Sample { first_bucket: 4_000_000_000, write_counts: vec![1], ..sample(now_ms, 0) };
         let far = v1::Sample { at_unix_ms: u64::MAX / STEP_MS * STEP_MS, ..v1::Sample::default() };
         let many = (1..5_000).map(|ms| v1::Sample { at_unix_ms: now_ms - ms, ..v1::Sample::default() });
-        let non_members = (0..100)
-            .map(|number| v1::NodeSamples { node: format!("stranger{number}"), samples: vec![sample(now_ms, 0)] });
+        let non_members = (0..100).map(|number| v1::NodeSamples {
+            node: format!("stranger{number}"),
+            samples: vec![sample(now_ms, 0)],
+            step_s: 10,
+        });
         let long = v1::SlowPart { at_unix_ms: now_ms, key: "k".repeat(100_000), ..v1::SlowPart::default() };
         v1::VitalsResponse {
             samples: [wide, far].into_iter().chain(many).collect(),
@@ -190,7 +214,7 @@ async fn memory_used_by_peer_reports_is_bounded() {
         }
     };
     let (_node, stats, _serving) = node_with_peer(respond).await;
-    let hour = stats.hour();
+    let hour = hour(&stats, now_ms);
     let retained = hour.get("node2").map_or(0, Vec::len);
     assert!((hour.len(), retained) <= (1, 2), "{} nodes, {retained} samples", hour.len());
     let buckets = |sample: &v1::Sample| sample.first_bucket as usize + sample.write_counts.len();
@@ -203,12 +227,14 @@ async fn polling_is_limited_to_the_retention_period() {
     let since = Arc::new(AtomicU64::new(0));
     let requested = since.clone();
     let respond = move |request: &v1::VitalsRequest| {
-        requested.store(request.since_unix_ms, Ordering::Relaxed);
+        if request.step_s == 10 && !request.others {
+            requested.store(request.since_unix_ms, Ordering::Relaxed);
+        }
         v1::VitalsResponse::default()
     };
     let started_ms = wall_ms();
     let (_node, _stats, _serving) = node_with_peer(respond).await;
-    assert!(since.load(Ordering::Relaxed) >= started_ms - HOUR_MS);
+    assert!(since.load(Ordering::Relaxed) >= started_ms - Series::TenSeconds.retention_ms());
 }
 
 #[tokio::test]

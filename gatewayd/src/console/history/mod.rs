@@ -1,14 +1,17 @@
-//! Merges the samples of all nodes onto one time axis, so that causes line up with their effects.
+//! Merges the samples of all nodes and the journal onto one time axis, so that causes line up with their effects.
 //!
 //! Counts are summed and peaks are preserved. Percentiles are never averaged.
 
-use super::annotations::marks;
 use super::events::events;
 use crate::stats::{FAILURES, SamplesByNode};
-use crate::text::count;
-use mareedb_api::{ErrorCode, v1};
-use mareedb_ipc::{BOUNDS_US, Series};
-use std::collections::BTreeMap;
+use crate::text::{count, some_of};
+use mareedb_api::ErrorCode;
+use mareedb_api::v1::{self, PeriodKind};
+use mareedb_ipc::Series;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The difference that is allowed for between the clock of a new leader and that of the node that observes it.
+const CLOCK_SKEW_MS: u64 = 1_000;
 
 /// A time window that clients can request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +24,7 @@ pub(crate) struct Window {
     step_ms: u64,
 }
 
-pub(crate) const HOUR: Window = Window { name: "1h", ms: 3_600_000, series: Series::TenSeconds, step_ms: 20_000 };
+const HOUR: Window = Window { name: "1h", ms: 3_600_000, series: Series::TenSeconds, step_ms: 20_000 };
 const WINDOWS: [Window; 4] = [
     Window { name: "10m", ms: 600_000, series: Series::Seconds, step_ms: 4_000 },
     HOUR,
@@ -47,43 +50,29 @@ impl Window {
 
 /// Builds the history of a window.
 ///
-/// `hour` holds the last hour of samples from all nodes, including unreachable ones. `elections` is ordered newest
-/// first, and `names` maps node ids to names.
+/// `elections` is ordered newest first, and `names` maps the ids of the current members to their names.
 pub(crate) fn history(
     window: Window,
     now_ms: u64,
     samples: &SamplesByNode,
-    hour: &SamplesByNode,
+    mut journal: v1::Journal,
     elections: &[v1::Election],
     names: &BTreeMap<u64, String>,
-    is_bft: bool,
 ) -> v1::History {
     let (from, until) = window.bounds(now_ms);
-    let reported_until = reported_until(window, now_ms, samples);
-    let points = points(window, from, until.min(reported_until), samples);
-    // One-second samples are too short to detect problems, and are available only from reachable nodes.
-    let mut event_samples = if window.ms < HOUR.ms { hour.clone() } else { samples.clone() };
-    for (node, hour) in hour {
-        let known = event_samples.entry(node.clone()).or_default();
-        if known.is_empty() {
-            known.clone_from(hour);
-        }
-    }
-    let leader_changes = leader_changes(from, hour, elections);
-    let marks = marks(from, now_ms, &event_samples, names);
-    // BFT mode has no leader and needs none.
-    let leaders = if is_bft { Vec::new() } else { leaders(from, until, &event_samples, names) };
+    let leader_changes = leader_changes(&journal, elections);
+    journal.periods.retain(|period| period.from_unix_ms <= until && period.until_unix_ms.is_none_or(|at| at > from));
     v1::History {
         window: window.name.into(),
         from_unix_ms: from,
         until_unix_ms: until,
         step_ms: window.step_ms,
-        events: events(from, &marks, &leaders, &leader_changes, &event_samples),
-        leaders,
-        marks,
+        points: points(window, from, until.min(reported_until(window, now_ms, samples)), samples, names),
+        leaders: leaders(from, &journal),
+        marks: marks(&journal),
+        events: events(from, &journal, &leader_changes, samples),
         leader_changes,
-        points,
-        failures: Some(failures(from, samples)),
+        failures: Some(failures(from, samples, &journal)),
         ..v1::History::default()
     }
 }
@@ -91,7 +80,7 @@ pub(crate) fn history(
 /// Returns the time up to which all active nodes have reported. Samples from peers arrive slightly later than local
 /// ones.
 fn reported_until(window: Window, now_ms: u64, samples: &SamplesByNode) -> u64 {
-    // Allow for the maximum age of a cached response, plus the sample that was still incomplete when it was sent.
+    // Allow for the time since the last poll, plus the sample that was still incomplete then.
     let late_ms = 2 * window.series.step_ms() + 5_000;
     let newest = samples.values().filter_map(|samples| samples.last());
     let newest = newest.map(|sample| sample.at_unix_ms);
@@ -100,16 +89,23 @@ fn reported_until(window: Window, now_ms: u64, samples: &SamplesByNode) -> u64 {
 }
 
 /// Sums the samples of all nodes for each step of the window.
-fn points(window: Window, from: u64, until: u64, samples: &SamplesByNode) -> Vec<v1::Point> {
-    struct Sum {
+fn points(
+    window: Window,
+    from: u64,
+    until: u64,
+    samples: &SamplesByNode,
+    names: &BTreeMap<u64, String>,
+) -> Vec<v1::Point> {
+    #[derive(Default)]
+    struct Sum<'a> {
         reads: u64,
         writes: u64,
         failed: u64,
         counts: BTreeMap<u32, u64>,
         /// Time covered by each node's samples. The last step may still be incomplete.
-        covered_ms: BTreeMap<String, u64>,
+        covered_ms: BTreeMap<&'a str, u64>,
     }
-    let mut sums: BTreeMap<u64, Sum> = BTreeMap::new();
+    let mut sums: BTreeMap<u64, Sum<'_>> = BTreeMap::new();
     let all = samples.iter().flat_map(|(node, samples)| samples.iter().map(move |sample| (node, sample)));
     for (node, sample) in all {
         // A sample belongs to the step in which its span ended.
@@ -118,14 +114,9 @@ fn points(window: Window, from: u64, until: u64, samples: &SamplesByNode) -> Vec
             continue;
         }
         let at = end / window.step_ms * window.step_ms;
-        let sum = sums.entry(at).or_insert(Sum {
-            reads: 0,
-            writes: 0,
-            failed: 0,
-            counts: BTreeMap::new(),
-            covered_ms: BTreeMap::new(),
-        });
-        *sum.covered_ms.entry(node.clone()).or_default() += u64::from(sample.span_ms);
+        let sum = sums.entry(at).or_default();
+        // The first sample after a pause spans many steps, and must not dilute the rates of the other nodes.
+        *sum.covered_ms.entry(node).or_default() += u64::from(sample.span_ms).min(sample.at_unix_ms - at);
         sum.reads += sample.reads;
         sum.writes += sample.writes;
         sum.failed += sample.failed;
@@ -141,7 +132,15 @@ fn points(window: Window, from: u64, until: u64, samples: &SamplesByNode) -> Vec
         let last = used.next_back().map_or(first, |(bucket, _)| *bucket);
         let counts = (first..=last).map(|bucket| sum.counts.get(&bucket).copied().unwrap_or(0));
         let write_counts = if sum.counts.is_empty() { Vec::new() } else { counts.collect() };
+        // A node is expected to report from its first sample until it is removed.
+        let expected = samples.iter().filter(|(node, samples)| {
+            samples.first().is_some_and(|first| first.at_unix_ms <= at_unix_ms)
+                && (samples.last().is_some_and(|last| last.at_unix_ms > at_unix_ms)
+                    || names.values().any(|member| member == *node))
+        });
+        let unreported = expected.filter(|(node, _)| sum.covered_ms.get(node.as_str()) != Some(&covered_ms));
         v1::Point {
+            unreported: unreported.map(|(node, _)| node.clone()).collect(),
             at_unix_ms,
             reads_per_s: per_second(sum.reads),
             writes_per_s: per_second(sum.writes),
@@ -153,83 +152,61 @@ fn points(window: Window, from: u64, until: u64, samples: &SamplesByNode) -> Vec
     points.collect()
 }
 
-/// Returns the leadership periods, using the leader that most nodes reported at each time.
-fn leaders(from: u64, until: u64, samples: &SamplesByNode, names: &BTreeMap<u64, String>) -> Vec<v1::Leadership> {
-    let mut votes: BTreeMap<u64, BTreeMap<u64, usize>> = BTreeMap::new();
-    let spans = samples.values().flatten().map(|sample| sample.span_ms);
-    let span_ms = u64::from(spans.max().unwrap_or(0));
-    for sample in samples.values().flatten() {
-        if sample.at_unix_ms > from && sample.at_unix_ms <= until {
-            let leaders = votes.entry(sample.at_unix_ms).or_default();
-            *leaders.entry(sample.leader).or_default() += 1;
-        }
-    }
-    let mut spans: Vec<v1::Leadership> = Vec::new();
-    for (at, leaders) in votes {
-        // On a tie, prefer a known leader.
-        let leader = leaders.into_iter().max_by_key(|(id, count)| (*count, *id > 0));
-        let id = leader.map_or(0, |(id, _)| id);
-        let node = match id {
-            0 => String::new(),
-            id => names.get(&id).cloned().unwrap_or_else(|| crate::status::elections::removed_node(id)),
-        };
-        let start = at.saturating_sub(span_ms).max(from);
-        match spans.last_mut() {
-            // Do not extend a period across a gap without samples.
-            Some(last) if last.node == node && last.until_unix_ms >= start => {
-                last.until_unix_ms = at;
-            }
-            _ => spans.push(v1::Leadership { from_unix_ms: start, until_unix_ms: at, node }),
-        }
-    }
-    spans
+/// Returns the leadership periods in chronological order.
+fn leaders(from: u64, journal: &v1::Journal) -> Vec<v1::Leadership> {
+    let periods = journal.periods.iter().filter(|period| period.kind() == PeriodKind::Leader);
+    let leaders = periods.map(|period| v1::Leadership {
+        from_unix_ms: period.from_unix_ms.max(from),
+        until_unix_ms: period.until_unix_ms.unwrap_or(journal.until_unix_ms).max(from),
+        node: period.node.clone(),
+    });
+    let mut leaders: Vec<v1::Leadership> = leaders.collect();
+    leaders.sort_by_key(|leader| leader.from_unix_ms);
+    leaders
 }
 
-/// Returns the latest leader changes, newest first. They may predate the window.
-fn leader_changes(from: u64, samples: &SamplesByNode, elections: &[v1::Election]) -> Vec<v1::LeaderChange> {
+/// Returns the events on the nodes' tracks in chronological order.
+fn marks(journal: &v1::Journal) -> Vec<v1::Mark> {
+    let marks = journal.periods.iter().filter_map(|period| {
+        let kind = match period.kind() {
+            PeriodKind::Offline => "down",
+            PeriodKind::Restart => "restart",
+            PeriodKind::SlowDisk => "slow_disk",
+            PeriodKind::StalledDisk => "stalled_disk",
+            _ => return None,
+        };
+        let v1::Period { from_unix_ms, until_unix_ms, .. } = *period;
+        Some(v1::Mark { node: period.node.clone(), kind: kind.into(), from_unix_ms, until_unix_ms })
+    });
+    let mut marks: Vec<v1::Mark> = marks.collect();
+    marks.sort_by_key(|mark| mark.from_unix_ms);
+    marks
+}
+
+/// Returns the latest elections, newest first, each with the pause that it ended. They may predate the window.
+fn leader_changes(journal: &v1::Journal, elections: &[v1::Election]) -> Vec<v1::LeaderChange> {
     const SHOWN_MAX: usize = 20;
-    let mut changes = Vec::new();
-    for (at, election) in elections.iter().enumerate() {
-        let mut before = elections[at + 1..].iter();
-        let before = before.find(|before| before.group == election.group);
-        let is_change = before.is_none_or(|before| before.leader != election.leader);
-        if !is_change {
-            continue;
-        }
-        // No writes were waiting before the first election.
-        let is_recent = election.at_unix_ms >= from && before.is_some();
-        changes.push(v1::LeaderChange {
+    let changes = elections.iter().take(SHOWN_MAX).enumerate().map(|(at, election)| {
+        let before = elections[at + 1..].iter().find(|before| before.group == election.group);
+        // The leader's term identifies the pause. A later one in the same term ended without an election.
+        let pause = journal.periods.iter().find(|period| {
+            period.kind() == PeriodKind::Leaderless && (period.group, period.term) == (election.group, election.term)
+        });
+        let pause = pause.filter(|pause| pause.from_unix_ms <= election.at_unix_ms.saturating_add(CLOCK_SKEW_MS));
+        v1::LeaderChange {
             at_unix_ms: election.at_unix_ms,
             group: election.group,
             from: before.map_or_else(String::new, |before| before.leader.clone()),
             to: election.leader.clone(),
             reason: election.reason.clone(),
-            pause_ms: if is_recent { longest_write_ms(samples, election.at_unix_ms) } else { None },
-        });
-        if changes.len() == SHOWN_MAX {
-            break;
+            pause_ms: pause.and_then(|pause| pause.until_unix_ms?.checked_sub(pause.from_unix_ms)),
         }
-    }
-    changes
-}
-
-/// Returns the latency of the slowest write that completed near `around_ms`, as the upper bound of its bucket, or
-/// `None` if no write was recorded.
-fn longest_write_ms(samples: &SamplesByNode, around_ms: u64) -> Option<u64> {
-    let near = samples.values().flatten().filter(|sample| {
-        let started = sample.at_unix_ms.saturating_sub(sample.span_ms.into());
-        started <= around_ms + 1_000 && sample.at_unix_ms + 1_000 >= around_ms
     });
-    let longest = near
-        .filter(|sample| !sample.write_counts.is_empty())
-        .map(|sample| sample.first_bucket as usize + sample.write_counts.len() - 1)
-        .max()?;
-    let us = BOUNDS_US[longest.min(BOUNDS_US.len() - 1)];
-    Some(us.div_ceil(1_000))
+    changes.collect()
 }
 
 /// Counts failed requests by error code, most frequent first.
-fn failures(from: u64, samples: &SamplesByNode) -> v1::Failures {
+fn failures(from: u64, samples: &SamplesByNode, journal: &v1::Journal) -> v1::Failures {
     let mut counts = [0; FAILURES.len()];
     let samples = samples.values().flatten();
     for sample in samples.filter(|sample| sample.at_unix_ms > from) {
@@ -246,9 +223,16 @@ fn failures(from: u64, samples: &SamplesByNode) -> v1::Failures {
         })
         .collect();
     items.sort_by_key(|item| std::cmp::Reverse(item.count));
-    let text = match counts.iter().sum::<u64>() {
-        0 => "No requests failed with a server-side error.".to_owned(),
+    let reported = match counts.iter().sum::<u64>() {
+        0 => "The nodes reported no server-side errors.".to_owned(),
         all => format!("{} failed with a server-side error.", request_count(all)),
+    };
+    let offline = journal.periods.iter().filter(|period| period.kind() == PeriodKind::Offline);
+    let offline: BTreeSet<&String> = offline.map(|period| &period.node).collect();
+    let text = match offline.len() {
+        0 => reported,
+        1 => format!("{reported} Requests that did not reach {} while it was down are unknown.", some_of(offline)),
+        _ => format!("{reported} Requests that did not reach {} while they were down are unknown.", some_of(offline)),
     };
     v1::Failures { text, items }
 }

@@ -1,5 +1,4 @@
 use super::*;
-use crate::telemetry::metrics::DISK;
 
 const NOW: u64 = 1_700_000_000_000;
 
@@ -12,10 +11,6 @@ fn sample(seconds_ago: u64) -> v1::Sample {
         writes: 50,
         first_bucket: 12,
         write_counts: vec![40, 0, 10],
-        leader: 1,
-        disk_writes: 50,
-        step_us: vec![100, 0, 100, 1_000, 100],
-        restarts: vec![0, 0, 0],
         ..v1::Sample::default()
     }
 }
@@ -35,7 +30,31 @@ fn names() -> BTreeMap<u64, String> {
 }
 
 fn build_history(samples: &SamplesByNode, elections: &[v1::Election]) -> v1::History {
-    history(HOUR, NOW, samples, samples, elections, &names(), false)
+    history(HOUR, NOW, samples, v1::Journal::default(), elections, &names())
+}
+
+/// Returns a period that started and ended the given numbers of seconds before `NOW`.
+fn period(kind: PeriodKind, node: &str, from_ago: u64, until_ago: Option<u64>) -> v1::Period {
+    v1::Period {
+        kind: kind.into(),
+        node: node.into(),
+        from_unix_ms: NOW - from_ago * 1_000,
+        until_unix_ms: until_ago.map(|ago| NOW - ago * 1_000),
+        ..v1::Period::default()
+    }
+}
+
+fn election(ago: u64, term: u64, leader: &str, reason: &str) -> v1::Election {
+    v1::Election { at_unix_ms: NOW - ago * 1_000, group: 1, term, leader: leader.into(), reason: reason.into() }
+}
+
+fn history_of(periods: Vec<v1::Period>, elections: &[v1::Election]) -> v1::History {
+    history(HOUR, NOW, &SamplesByNode::new(), v1::Journal { until_unix_ms: NOW, periods }, elections, &names())
+}
+
+/// Returns each event with its age in seconds.
+fn texts(history: &v1::History) -> Vec<(u64, &str)> {
+    history.events.iter().map(|event| ((NOW - event.at_unix_ms) / 1_000, &*event.text)).collect()
 }
 
 #[test]
@@ -53,101 +72,94 @@ fn counts_of_all_nodes_are_added() {
 }
 
 #[test]
-fn sample_gaps_mark_ongoing_and_past_downtime() {
-    let whole = samples(|_, _| true);
-    let gone = samples(|ago, _| ago > 100);
-    let back = samples(|ago, _| !(200..300).contains(&ago));
-    let all = [("node1".into(), whole), ("node2".into(), gone), ("node3".into(), back)];
-    let election = v1::Election {
-        at_unix_ms: NOW - 109_000,
-        group: 1,
-        term: 2,
-        leader: "node1".into(),
-        reason: "node2 refused connections".into(),
+fn a_crash_is_not_blamed_for_an_earlier_election_and_no_claim_is_made_about_its_requests() {
+    let crash = v1::Period { is_stopped: true, ..period(PeriodKind::Offline, "node2", 100, None) };
+    let elections = [election(110, 2, "node1", "node2 handed over"), election(9_000, 1, "node2", "")];
+    let history = history_of(vec![crash], &elections);
+    assert_eq!(texts(&history), [(100, "node2 went down."), (110, "node1 became leader: node2 handed over.")]);
+    assert_eq!((&*history.marks[0].kind, history.marks[0].until_unix_ms), ("down", None));
+    assert_eq!(
+        history.failures.unwrap().text,
+        "The nodes reported no server-side errors. Requests that did not reach node2 while it was down are unknown."
+    );
+}
+
+#[test]
+fn an_election_that_the_same_node_wins_is_listed_with_the_whole_pause() {
+    let periods = vec![
+        period(PeriodKind::Leader, "", 150, Some(100)),
+        period(PeriodKind::Leader, "node1", 9_000, Some(150)),
+        period(PeriodKind::Leader, "node1", 100, None),
+        v1::Period { group: 1, term: 2, ..period(PeriodKind::Leaderless, "", 150, Some(100)) },
+    ];
+    let history =
+        history_of(periods, &[election(100, 2, "node1", "no leader was known"), election(9_000, 1, "node1", "")]);
+    assert_eq!(Vec::from_iter(history.leader_changes.iter().map(|change| change.pause_ms)), [Some(50_000), None]);
+    let expected = [
+        (100, "node1 became leader again: no leader was known; writes paused for 50 s."),
+        (150, "No leader for 50 s: reads and writes were blocked."),
+    ];
+    assert_eq!(texts(&history), expected);
+    let leaders = history.leaders.iter().map(|it| (&*it.node, (it.until_unix_ms - it.from_unix_ms) / 1_000));
+    assert_eq!(Vec::from_iter(leaders), [("node1", 3_450), ("", 50), ("node1", 100)]);
+}
+
+#[test]
+fn the_outage_of_one_partition_is_an_event_but_not_the_pause_of_an_earlier_election() {
+    let outage = v1::Period { group: 1, term: 1, ..period(PeriodKind::Leaderless, "", 150, Some(100)) };
+    let history = history_of(vec![outage], &[election(9_000, 1, "node1", "")]);
+    assert_eq!(texts(&history), [(150, "Partition 1 had no leader for 50 s: its keys were unavailable.")]);
+    assert_eq!(history.leader_changes[0].pause_ms, None);
+}
+
+#[test]
+fn restarts_name_their_daemon() {
+    let restart = |(daemon, ago): (&str, u64)| v1::Period {
+        daemon: daemon.into(),
+        ..period(PeriodKind::Restart, "node1", ago, Some(ago))
     };
-    let before = v1::Election { at_unix_ms: NOW - 9_000_000, leader: "node2".into(), ..election.clone() };
-    let history = build_history(&all.into(), &[election, before]);
-    let marks: Vec<_> =
-        history.marks.iter().map(|mark| (&*mark.node, &*mark.kind, mark.until_unix_ms.is_some())).collect();
-    assert_eq!(marks, [("node3", "down", true), ("node2", "down", false)]);
-    assert_eq!(
-        history.events[0].text,
-        "node2 went down. node1 became leader; writes waited up to 1 ms. No requests failed."
-    );
-    assert_eq!(history.events[1].text, "node3 was down for 100 s. No requests failed.");
-    assert_eq!(history.leader_changes[0].from, "node2");
+    let restarts = [("gatewayd", 4_000), ("gatewayd", 300), ("storaged", 200), ("storaged", 195), ("storaged", 50)];
+    let history = history_of(restarts.map(restart).into(), &[]);
+    let expected = [
+        (50, "storaged on node1 restarted."),
+        (200, "storaged on node1 restarted 2 times."),
+        (300, "gatewayd on node1 restarted."),
+    ];
+    assert_eq!((texts(&history), history.marks.len()), (expected.to_vec(), 4));
 }
 
 #[test]
-fn restarts_and_slow_disks_are_marked() {
+fn an_outage_outranks_less_important_events() {
+    let mut periods = vec![period(PeriodKind::Halted, "", 3_000, Some(2_970))];
+    periods.extend((1..50).map(|at| period(PeriodKind::SlowDisk, "node1", at * 40, Some(at * 40 - 20))));
+    let history = history_of(periods, &[]);
+    let oldest = (3_000, "Too few validators voted for 30 s: reads and writes were blocked.");
+    assert_eq!(texts(&history).last(), Some(&oldest));
+}
+
+#[test]
+fn failed_requests_are_dated_by_their_own_times() {
     let node = samples(|ago, sample| {
-        sample.restarts[1] = u32::from(ago < 400);
-        if (100..150).contains(&ago) {
-            sample.step_us[DISK] = 64_000;
-        }
-        if ago < 30 {
-            sample.failed = 2;
-            sample.disk_stalled = true;
-        }
-        true
-    });
-    let history = build_history(&[("node1".into(), node)].into(), &[]);
-    let marks: Vec<_> = history.marks.iter().map(|mark| &*mark.kind).collect();
-    assert_eq!(marks, ["restart", "slow_disk", "stalled_disk"]);
-    let texts: Vec<_> = history.events.iter().map(|event| &*event.text).collect();
-    assert_eq!(
-        texts,
-        [
-            "6 requests failed within 30 s.",
-            "The disk of node1 stalled and has not recovered.",
-            "The disk of node1 was slow for 50 s.",
-            "A daemon on node1 restarted.",
-        ]
-    );
-}
-
-#[test]
-fn consistently_slow_disk_is_marked_relative_to_a_fast_one() {
-    let quick = samples(|_, _| true);
-    let slow = samples(|_, sample| {
-        sample.step_us[DISK] = 205_000;
-        true
-    });
-    let history = build_history(&[("node1".into(), quick), ("node2".into(), slow)].into(), &[]);
-    let marks: Vec<_> = history.marks.iter().map(|mark| (&*mark.node, &*mark.kind, mark.until_unix_ms)).collect();
-    assert_eq!(marks, [("node2", "slow_disk", None)]);
-}
-
-#[test]
-fn period_is_leaderless_if_most_nodes_report_no_leader() {
-    let node = samples(|ago, sample| {
-        sample.leader = match ago {
-            0..100 => 2,
-            100..200 => 0,
-            _ => 1,
-        };
-        true
-    });
-    let history = build_history(&[("node1".into(), node)].into(), &[]);
-    let leaders: Vec<_> = history.leaders.iter().map(|span| &*span.node).collect();
-    assert_eq!(leaders, ["node1", "", "node2"]);
-    assert!(history.leaders.windows(2).all(|two| two[0].until_unix_ms == two[1].from_unix_ms));
-}
-
-#[test]
-fn outage_outranks_less_important_events() {
-    let node = samples(|ago, sample| {
-        // The disk is intermittently slow.
-        if ago > 200 && ago % 60 < 20 {
-            sample.step_us[DISK] = 64_000;
-        }
         if (100..130).contains(&ago) {
-            (sample.leader, sample.failed) = (0, 31);
+            sample.failed = 31;
+            sample.first_failure_unix_ms = sample.at_unix_ms - 3_000;
+            sample.last_failure_unix_ms = sample.at_unix_ms;
         }
         true
     });
     let history = build_history(&[("node1".into(), node)].into(), &[]);
-    assert_eq!(history.events[0].text, "No leader for 30 s: reads and writes were blocked, and 93 requests failed.");
+    assert_eq!(texts(&history), [(123, "93 requests failed within 24 s.")]);
+}
+
+#[test]
+fn a_suspended_node_does_not_lower_the_rates_of_the_others() {
+    let suspended = samples(|ago, sample| {
+        (sample.writes, sample.span_ms) = (0, if ago == 100 { 100_000 } else { 10_000 });
+        !(110..200).contains(&ago)
+    });
+    let history = build_history(&[("node1".into(), samples(|_, _| true)), ("node2".into(), suspended)].into(), &[]);
+    assert!(history.points.iter().all(|point| point.writes_per_s == 5.0), "{:?}", history.points);
+    assert_eq!(history.points.iter().filter(|point| point.unreported == ["node2"]).count(), 4);
 }
 
 #[test]
@@ -169,12 +181,10 @@ fn windows_have_names() {
 }
 
 #[test]
-fn a_node_that_was_removed_is_not_down() {
+fn a_node_that_was_removed_is_not_expected_to_report() {
     let gone = samples(|ago, _| ago > 100);
-    let all = [("node1".into(), gone.clone()), ("node9".into(), gone)];
-    let history = build_history(&all.into(), &[]);
-    let down: Vec<&str> = history.marks.iter().map(|mark| &*mark.node).collect();
-    assert_eq!(down, ["node1"], "node9 is no longer a member");
+    let all = [("node1".into(), samples(|_, _| true)), ("node2".into(), gone.clone()), ("node9".into(), gone)];
+    assert_eq!(build_history(&all.into(), &[]).points.last().unwrap().unreported, ["node2"]);
 }
 
 #[test]
@@ -182,7 +192,7 @@ fn history_handles_a_clock_near_the_epoch() {
     let soon_after_1970 = 5_000;
     let samples = SamplesByNode::new();
     assert_eq!(day(soon_after_1970, &samples).shares.len(), 96);
-    history(HOUR, soon_after_1970, &samples, &samples, &[], &names(), false);
+    history(HOUR, soon_after_1970, &samples, v1::Journal::default(), &[], &names());
 }
 
 #[test]

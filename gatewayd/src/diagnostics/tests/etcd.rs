@@ -48,7 +48,10 @@ fn the_etcd_group_needs_its_own_leader_and_quorum() {
     fixture.view.groups[2].leader = None;
     assert_eq!(state(&fixture), "no_leader");
     assert_eq!(fixture.diagnose().0.reasons[0].message, "no leader for the etcd group");
-    assert_eq!(fixture.without(3, DownReason::Refused).title(), "Too few replicas of the etcd group are online");
+    assert_eq!(
+        fixture.without(3, DownReason::Refused).title(),
+        "Reads and writes are blocked for the keys of the etcd group"
+    );
 }
 
 #[test]

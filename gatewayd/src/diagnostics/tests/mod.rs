@@ -1,6 +1,7 @@
 mod chains;
 mod etcd;
 mod placement;
+mod quorum;
 
 use super::findings::slow_link;
 use super::*;
@@ -16,6 +17,7 @@ struct Fixture {
     last_offline_ms: BTreeMap<String, u64>,
     waiting_transactions: BTreeMap<mareedb_ipc::wire::GroupId, usize>,
     chains: Vec<ChainView>,
+    shows_keys: bool,
 }
 
 impl Fixture {
@@ -29,6 +31,7 @@ impl Fixture {
             last_offline_ms: BTreeMap::new(),
             waiting_transactions: BTreeMap::new(),
             chains: Vec::new(),
+            shows_keys: true,
         }
     }
 
@@ -52,6 +55,7 @@ impl Fixture {
             chains: self.chains.iter().map(document).collect(),
             is_bft: self.view.bft.is_some(),
             is_restoring: false,
+            shows_keys: self.shows_keys,
             requires_tls: false,
             is_etcd_enabled: false,
             awaits_etcd_data: false,
@@ -113,7 +117,7 @@ fn partition_without_quorum_is_reported_with_its_offline_nodes() {
     data.replicas.retain(|(_, node, _)| *node == NodeId(3));
     (data.leader, data.partition) = (None, Some(Default::default()));
     let (diagnosis, headline) = fixture.diagnose();
-    assert_eq!(headline.title, "Too few replicas of partition 1 are online");
+    assert_eq!(headline.title, "Reads and writes are blocked for the keys of the native API");
     assert_eq!(Vec::from_iter(diagnosis.reasons.iter().map(|reason| &*reason.code)), ["NO_QUORUM", "MEMBER_DOWN"]);
 }
 
@@ -121,7 +125,8 @@ fn partition_without_quorum_is_reported_with_its_offline_nodes() {
 fn quorum_loss_reports_which_nodes_to_start() {
     let fixture = Fixture::healthy().without(2, DownReason::Unreachable).without(3, DownReason::Refused);
     let (diagnosis, headline) = fixture.diagnose();
-    assert_eq!(headline.text, "Start node2 or node3: one of them is enough. No acknowledged writes are lost.");
+    let advice = "Start node2 or node3: one of them is enough.";
+    assert_eq!(headline.text, format!("Reads and writes are blocked. {advice} No acknowledged writes are lost."));
     // Each offline member also gets its own finding with a remedy.
     let codes: Vec<_> = diagnosis.reasons.iter().map(|reason| &*reason.code).collect();
     assert_eq!(codes, ["NO_QUORUM", "MEMBER_DOWN", "MEMBER_DOWN"]);
@@ -355,6 +360,30 @@ fn slow_disk_is_detected_against_its_baseline() {
     for (us, baseline_us) in [(64_000, 60_000), (12_000, 1_000), (64_000, 0)] {
         assert_eq!(report(us, baseline_us, 500), "The cluster is healthy");
     }
+}
+
+#[test]
+fn slow_disks_share_one_headline() {
+    let mut fixture = Fixture::healthy();
+    for node in ["node2", "node3"] {
+        let mut report = NodeReport { at_ms: 1_700_000_000_000, ..NodeReport::default() };
+        (report.stats.step_us, report.stats.usual_us) = (vec![64_000; 5], vec![1_300; 5]);
+        report.stats.disk_writes = 500;
+        fixture.reports.insert(node.into(), report);
+    }
+    assert_eq!(fixture.title(), "Available, but the disks of node2 and node3 are slow");
+}
+
+#[test]
+fn a_dead_node_loses_the_findings_of_its_last_report() {
+    let codes = |reason| {
+        let mut fixture = Fixture::healthy().without(3, reason);
+        fixture.reports.insert("node3".into(), NodeReport { at_ms: 1_700_000_000_000, ..NodeReport::default() });
+        fixture.restarts.insert("node3".into(), [0, 9, 0]);
+        Vec::from_iter(fixture.diagnose().0.problems().iter().map(|found| found.code.clone()))
+    };
+    assert_eq!(codes(DownReason::Refused), ["MEMBER_DOWN"]);
+    assert_eq!(codes(DownReason::Unreachable), ["MEMBER_DOWN", "CRASH_LOOP"]);
 }
 
 #[test]

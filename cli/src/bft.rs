@@ -76,12 +76,13 @@ fn render(status: &v1::BftStatus) -> String {
     let header = ["VALIDATOR", "HEIGHT", "PREVOTE", "PRECOMMIT", "LAST HEIGHTS", "MISSED", "STATE"].map(str::to_owned);
     let rows = status.validators.iter().map(|validator| row(status, validator));
     out += &aligned(&[header.to_vec()].into_iter().chain(rows).collect::<Vec<_>>());
+    let count = |number, noun| format!("{} {noun}{}", thousands(number), if number == 1 { "" } else { "s" });
     out += &format!(
-        "Since consensusd on {} started: {} blocks, {} commands, {} failed rounds.\nGenesis: {}\n",
+        "Since consensusd on {} started: {}, {}, {}.\nGenesis: {}\n",
         status.observed_by,
-        thousands(status.blocks),
-        thousands(status.commands),
-        thousands(status.rounds_failed),
+        count(status.blocks, "block"),
+        count(status.commands, "command"),
+        count(status.rounds_failed, "failed round"),
         status.genesis
     );
     for guard in &status.guards {

@@ -123,6 +123,8 @@ impl FrameInput<'_> {
         verdict_lines.truncate(available);
         lines.extend(verdict_lines);
         lines.extend(charts.map(Line::from));
+        let overview = sample.overview.as_ref().filter(|_| self.controls.view == View::Nodes);
+        lines.extend(overview.and_then(received_writes).iter().flat_map(|text| wrapped(text, width)).map(Line::from));
         (lines, page.rows.len())
     }
 
@@ -287,6 +289,14 @@ impl FrameInput<'_> {
         let bold = Style::new().add_modifier(Modifier::BOLD);
         if self.has_colours { bold.fg(colour) } else { bold }
     }
+}
+
+/// Relates the table's write rates to those of the web console, which counts a write at the node that received it.
+fn received_writes(overview: &v1::Overview) -> Option<String> {
+    let rates = overview.nodes.iter().filter_map(|it| Some(format!("{} {}", it.name, views::rate(it.writes_per_s?))));
+    let rates = rates.collect::<Vec<_>>().join(", ");
+    let place = if overview.votes.is_some() { "every validator" } else { "its leader" };
+    (!rates.is_empty()).then(|| format!(" The table counts a write at {place}. Writes/s from clients: {rates}."))
 }
 
 /// Renders the charts of the write rate and the p99 write latency.

@@ -66,6 +66,7 @@ fn degraded() -> Sample {
             v1::NodeOverview {
                 name: "node1".into(),
                 ring_share: Some(0.03),
+                writes_per_s: Some(4_203.0),
                 daemons: vec![
                     daemon("gatewayd", "running", 0, ""),
                     daemon("storaged", "restarting", 12, "killed by signal 9"),
@@ -221,6 +222,7 @@ fn the_first_view_is_the_guides_table_with_the_verdict_below() {
         " ▲ Works, but node3 is down and nothing is to spare. For 5 min.",
         "   On node3: systemctl start mareedb",
         " writes/s ▄       ▁      █ 14,203     p99 latency █       █      █ 6.4 ms",
+        " The table counts a write at its leader. Writes/s from clients: node1 4,203.",
     ];
     assert_eq!(lines[..expected.len()], expected);
     assert_eq!((lines.len(), &*lines[23]), (24, KEYS));

@@ -374,13 +374,13 @@ export interface History {
   step_ms: number;
   /** One point per interval, in chronological order. Intervals for which no node has reported are omitted. */
   points: Point[];
-  /** Leadership periods, in chronological order. */
+  /** Leadership periods, in chronological order. Times that no node has observed are omitted. */
   leaders: Leadership[];
   /** Node events, in chronological order. */
   marks: Mark[];
   /** Descriptions of the most important events, newest first. */
   events: Event[];
-  /** Changes of leader, newest first. */
+  /** Leader elections, newest first. */
   leader_changes: LeaderChange[];
   /** Failed requests. */
   failures: Failures | null;
@@ -405,6 +405,8 @@ export interface Point {
   first_bucket: number;
   /** Write latency histogram, as the number of writes in each bucket. */
   write_counts: number[];
+  /** Names of the nodes that have not reported all of the interval, so that the totals may be too low. */
+  unreported: string[];
 }
 
 /** A period during which the leader did not change. */
@@ -437,7 +439,7 @@ export interface Event {
   text: string;
 }
 
-/** A change of leader. */
+/** A leader election. The previous leader may have won it. */
 export interface LeaderChange {
   /** Time of the change. */
   at_unix_ms: number;
@@ -449,7 +451,7 @@ export interface LeaderChange {
   to: string;
   /** Human-readable cause of the change. */
   reason: string;
-  /** Time during which no write was acknowledged; absent if unknown. */
+  /** Time during which no write was acknowledged because the group had no leader; absent if unknown. */
   pause_ms: number | null;
 }
 

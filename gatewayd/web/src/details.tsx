@@ -1,4 +1,5 @@
 // The panels below the health summary, in the order in which an operator investigates a problem.
+import { useEffect } from "preact/hooks";
 import type { Overview } from "./api.ts";
 import { EtcdPanel } from "./etcd/panel.tsx";
 import type { FeedState, TimeWindow } from "./feed/feed.ts";
@@ -29,6 +30,11 @@ export function Details({ overview, feedState, select }: Props) {
   const isBft = overview.bft?.state === "on" || overview.bft?.state === "alarm";
   const hasMetaElections = Boolean(history?.leader_changes.some((change) => change.group === 0));
   const hasGroups = (partitions?.items.length ?? 0) > 1 || Boolean(partitions?.etcd) || hasMetaElections;
+  // The browser looks for the panel in the address before it exists. The history decides where the panels are.
+  const hasHistory = history !== null;
+  useEffect(() => {
+    if (hasHistory && location.hash && scrollY === 0) document.getElementById(location.hash.slice(1))?.scrollIntoView();
+  }, [hasHistory]);
   return (
     <>
       <div class="with-sidebar">
@@ -36,7 +42,7 @@ export function Details({ overview, feedState, select }: Props) {
         <WritePathPanel path={overview.write_path} failures={history?.failures ?? null} nodes={nodes} />
       </div>
       {history?.slow && <SlowRequestsPanel slow={history.slow} names={names} now={now} />}
-      <Nodes nodes={nodes} now={now} />
+      <Nodes nodes={nodes} isBft={isBft} now={now} />
       <Threads nodes={nodes} />
       {overview.etcd && <EtcdPanel status={overview.etcd} group={partitions?.etcd ?? null} />}
       <div class="with-aside">

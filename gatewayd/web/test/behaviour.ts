@@ -45,7 +45,7 @@ describe("console behaviour", { concurrency: 4 }, () => {
     const { overview, scenario } = STATES.healthy;
     const { page, errors } = await open(t, { overview, scenario: { ...scenario, leaders: [], isUnknown: true } });
     await page.locator("#timeline svg").getByText("and node events").waitFor();
-    assert.equal(await page.getByText("each partition has its own leader").count(), 0);
+    assert.equal(await page.locator("#timeline rect.leads").count(), 0);
     assert.deepEqual(errors, []);
   });
 
@@ -333,6 +333,35 @@ describe("console behaviour", { concurrency: 4 }, () => {
     await page.getByRole("button", { name: "Show the other 22 nodes" }).press("Enter");
     assert.equal(await page.locator("#nodes tbody tr").count(), 25);
     assert.deepEqual(errors, []);
+  });
+
+  test("an address with the id of a panel scrolls to that panel", async (t) => {
+    const { node, page } = await open(t, STATES.healthy);
+    await page.goto("about:blank");
+    await page.goto(`${node.url}#partitions`);
+    await page.waitForFunction(() => {
+      const top = document.getElementById("partitions")?.getBoundingClientRect().top ?? -1;
+      return scrollY > 0 && top >= 0 && top < innerHeight / 2;
+    });
+  });
+
+  test("a button that reveals more rows keeps the keyboard focus", async (t) => {
+    const { overview, scenario } = STATES.large;
+    const [request] = STATES.healthy.scenario.slow.items;
+    assert.ok(request);
+    const items = Array.from({ length: 10 }, (_, index) => ({ ...request, key: `orders/${index}` }));
+    const { page } = await open(t, { overview, scenario: { ...scenario, slow: { text: "", items } } });
+    for (const name of ["Show 5 more requests", "Show the other 22 nodes", "less busy nodes"]) {
+      await page.getByRole("button", { name }).press("Enter");
+      await page.locator(":focus").getByText("Show fewer").waitFor();
+    }
+    assert.equal(await page.locator("#requests [aria-pressed]").count(), 10);
+  });
+
+  test("a phone shows the node of each step of a slow request, and does not ask to hover", async (t) => {
+    const { page } = await open(t, STATES["node-down"], (page) => page.setViewportSize({ width: 390, height: 844 }));
+    await page.locator(".waterfall").getByText("node3 disk write").waitFor();
+    assert.doesNotMatch(await page.locator("#timeline").innerText(), /hover/i);
   });
 
   test("the page reloads after its node is upgraded", async (t) => {

@@ -81,3 +81,9 @@ export async function axeViolations(page: Page, only?: string[]): Promise<string
   const results = await page.evaluate((options) => (window as unknown as { axe: typeof axe }).axe.run(document, options), options);
   return results.violations.flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.target.join(" ")}: ${node.failureSummary}`));
 }
+
+/** Saves a screenshot of the whole page in MAREEDB_SHOTS, if that is set. */
+export async function screenshot(page: Page, name: string): Promise<void> {
+  const folder = process.env.MAREEDB_SHOTS;
+  if (folder) await page.screenshot({ path: join(folder, `${name}.png`), fullPage: true, caret: "initial" });
+}

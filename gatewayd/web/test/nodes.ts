@@ -1,9 +1,8 @@
 // Tests the console on three real nodes. MAREEDB_BIN is the server's directory. Screenshots go to MAREEDB_SHOTS, if set.
 import assert from "node:assert/strict";
-import { join } from "node:path";
 import { test } from "node:test";
 import type { Page } from "playwright-core";
-import { axeViolations, errorsOf, launch, withAxe } from "./browser.ts";
+import { axeViolations, errorsOf, launch, screenshot, withAxe } from "./browser.ts";
 import { start } from "./cluster.ts";
 
 // The time limit from killing a node until the page shows it as down.
@@ -14,13 +13,8 @@ const WRITES = 300;
 const waitForAllNodes = (page: Page) =>
   page.waitForFunction(() => /^[✓▲]/.test(document.title) && document.querySelectorAll("#nodes tbody tr:not(.offline)").length === 3);
 
-const screenshot = async (page: Page, name: string) => {
-  const folder = process.env.MAREEDB_SHOTS;
-  if (folder) await page.screenshot({ path: join(folder, `${name}.png`), fullPage: true, caret: "initial" });
-};
-
 test("the console charts a new cluster's writes and reports a killed node", async (t) => {
-  const cluster = await start(join(process.env.MAREEDB_BIN ?? "", "maree-db-server"));
+  const cluster = await start();
   t.after(() => cluster.close());
   await cluster.waitUntilHealthy();
   const [first, , third] = cluster.nodes;

@@ -3,22 +3,23 @@ import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
-import { join, resolve } from "node:path";
+import { join } from "node:path";
 import { test } from "node:test";
 import { errorsOf, launch, trust, visit } from "./browser.ts";
-import { start } from "./cluster.ts";
+import { bin, start } from "./cluster.ts";
 
 const PASSWORD = "correct horse battery";
 
 test("the console requires a trusted CA and valid credentials", async (t) => {
-  const bin = (name: string) => resolve(process.env.MAREEDB_BIN ?? "", name);
   const home = mkdtempSync(join(tmpdir(), "mareedb-browser-"));
   t.after(() => rmSync(home, { recursive: true }));
   const cli = (...args: string[]) => execFileSync(bin("maree-db-cli"), args, { cwd: home, input: PASSWORD, env: {} });
-  const cluster = await start(bin("maree-db-server"), (nodes) => {
-    cli("cert", "init");
-    cli("cert", "issue", ...nodes.map((node) => `${node.name}=${node.host}`));
-    for (const node of nodes) cli("cert", "install", `${node.name}.pem`, "--mode", "required", "--config", node.config);
+  const cluster = await start({
+    before(nodes) {
+      cli("cert", "init");
+      cli("cert", "issue", ...nodes.map((node) => `${node.name}=${node.host}`));
+      for (const node of nodes) cli("cert", "install", `${node.name}.pem`, "--mode", "required", "--config", node.config);
+    },
   });
   t.after(() => cluster.close());
   const [first] = cluster.nodes;

@@ -45,6 +45,7 @@ const point = (at_unix_ms: number, failed_per_s: number, first_bucket: number, w
   failed_per_s,
   first_bucket,
   write_counts,
+  unreported: failed_per_s > 0 ? ["node3"] : [],
 });
 
 test("columns sum counts, average rates, keep the peak failure rate and leave gaps without data", () => {
@@ -52,7 +53,7 @@ test("columns sum counts, average rates, keep the peak failure rate and leave ga
   const history = { from_unix_ms: 0, until_unix_ms: 60, step_ms: 10, points } as unknown as History;
   const [first, gap, last, ...overrides] = columns(history, 3);
   assert.deepEqual(first?.counts, [0, 1, 6]);
-  assert.deepEqual([first?.failed, first?.writes], [8, 8]);
+  assert.deepEqual([first?.failed, first?.writes, first?.unreported], [8, 8, ["node3"]]);
   assert.equal(gap, null);
   assert.equal(last?.p99, null);
   assert.equal(overrides.length, 0);

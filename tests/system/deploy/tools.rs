@@ -52,6 +52,29 @@ fn console_on_real_nodes() {
 }
 
 #[test]
+fn console_on_real_nodes_records_brief_faults() {
+    check_console("events");
+}
+
+#[test]
+#[ignore = "runs in ./test --long"]
+fn console_on_real_nodes_keeps_its_history_through_long_outages() {
+    check_console("outages");
+}
+
+#[test]
+#[ignore = "runs in ./test --long"]
+fn console_on_real_nodes_with_spread_placement() {
+    check_console("spread");
+}
+
+#[test]
+#[ignore = "runs in ./test --long"]
+fn console_on_real_nodes_in_bft_mode() {
+    check_console("validators");
+}
+
+#[test]
 fn console_with_tls_and_users() {
     if are_installed(&["certutil"]) {
         check_console("secure");

@@ -5,6 +5,7 @@ import { ETCD_GROUP } from "../etcd/group.ts";
 import { formatTimestamp } from "../format.ts";
 import { Icon } from "../ui/icon.tsx";
 import { Scroll } from "../ui/scroll.tsx";
+import { ShowMore } from "../ui/show-more.tsx";
 
 const MAX_ROWS = 8;
 
@@ -40,10 +41,10 @@ export function ChainSummary({ chains, now }: { chains: Chain[]; now: number }) 
           </tbody>
         </table>
       </Scroll>
-      {rows.length < chains.length && (
-        <button type="button" class="plain" onClick={() => setShowAll(true)}>
+      {(showAll || rows.length < chains.length) && (
+        <ShowMore isExpanded={showAll} expand={setShowAll}>
           Show {chains.length - rows.length} more
-        </button>
+        </ShowMore>
       )}
     </div>
   );

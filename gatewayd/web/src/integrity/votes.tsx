@@ -1,4 +1,4 @@
-// Shows each validator's state and missed votes in BFT mode.
+// Shows each validator's state and vote counts in BFT mode.
 import type { BftStatus, Validator } from "../api.ts";
 import { Icon } from "../ui/icon.tsx";
 import { Panel } from "../ui/panel.tsx";
@@ -15,6 +15,7 @@ const ICONS = new Map([
 const HEIGHTS = 100;
 
 const number = (value: number) => value.toLocaleString("en");
+const counted = (value: number, noun: string) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
 
 export function Votes({ votes, names }: { votes: BftStatus; names: Map<string, string> }) {
   const name = (node: string) => names.get(node) ?? node;
@@ -32,7 +33,7 @@ export function Votes({ votes, names }: { votes: BftStatus; names: Map<string, s
               <tr>
                 <th scope="col">Validator</th>
                 <th scope="col">State</th>
-                <th scope="col">Recent blocks</th>
+                <th scope="col">Votes in recent blocks</th>
                 <th scope="col" class="num">
                   Missed
                 </th>
@@ -46,7 +47,8 @@ export function Votes({ votes, names }: { votes: BftStatus; names: Map<string, s
           </table>
         </Scroll>
         <p class="soft">
-          Observed approvers {name(votes.observed_by)}: {number(votes.blocks)} blocks, {number(votes.rounds_failed)} failed rounds.
+          A block needs {votes.quorum} of {votes.validators.length} votes. Since consensusd on {name(votes.observed_by)} started:{" "}
+          {counted(votes.blocks, "block")}, {counted(votes.rounds_failed, "failed round")}.
         </p>
         {votes.pending.map(({ text, approved_by: approvers }) => (
           <p key={text}>
@@ -71,7 +73,10 @@ function Row({ validator, name }: { validator: Validator; name: string }) {
         {validator.is_passed_over && <small>Skipped as proposer.</small>}
       </td>
       <td>
-        <Heights voted={validator.last_heights} />
+        <span class="votes">
+          {validator.last_heights.filter(Boolean).length} of {validator.last_heights.length}
+          <Heights voted={validator.last_heights} />
+        </span>
       </td>
       <td class="num">{number(validator.votes_missed)}</td>
     </tr>
@@ -82,9 +87,8 @@ function Row({ validator, name }: { validator: Validator; name: string }) {
 function Heights({ voted }: { voted: boolean[] }) {
   const bars = (wanted: boolean, top: number) =>
     voted.map((has, age) => (has === wanted ? `M${HEIGHTS - age} ${top}h-1V14h1z` : "")).join("");
-  const label = `Voted for ${voted.filter(Boolean).length} of the last ${voted.length} blocks`;
   return (
-    <svg class="heights" viewBox={`0 0 ${HEIGHTS} 14`} preserveAspectRatio="none" role="img" aria-label={label}>
+    <svg class="heights" viewBox={`0 0 ${HEIGHTS} 14`} preserveAspectRatio="none" aria-hidden="true">
       <path d={bars(true, 0)} />
       <path d={bars(false, 11)} class="missed" />
     </svg>

@@ -18,6 +18,7 @@ interface Props {
 }
 
 export function Elections({ changes, names, now, hasGroups }: Props) {
+  const name = (node: string) => names.get(node) ?? node;
   return (
     <Panel id="leaders" title="Leader elections">
       {changes.length === 0 ? (
@@ -46,7 +47,7 @@ export function Elections({ changes, names, now, hasGroups }: Props) {
                   <td>{formatTimestamp(change.at_unix_ms, now)}</td>
                   {hasGroups && <td class="num">{GROUP_NAMES[change.group] ?? change.group}</td>}
                   <td class="nowrap">
-                    {names.get(change.from) ?? (change.from || "?")} → {names.get(change.to) ?? (change.to || "none")}
+                    {change.from === change.to ? `${name(change.to)} again` : `${name(change.from) || "?"} → ${name(change.to) || "none"}`}
                   </td>
                   <td>{change.reason}</td>
                   <td class="num">

@@ -3,6 +3,7 @@ import { useState } from "preact/hooks";
 import type { NodeOverview } from "../api.ts";
 import { Panel } from "../ui/panel.tsx";
 import { Scroll } from "../ui/scroll.tsx";
+import { ShowMore } from "../ui/show-more.tsx";
 import { Row } from "./row.tsx";
 
 const HEADINGS = ["Replication lag", "Throughput (req/s)", "Write p99", "Disk write p99", "Free space"];
@@ -10,7 +11,7 @@ export const DAEMONS = ["gatewayd", "consensusd", "storaged"];
 // In a larger cluster, only the nodes that need attention are listed at first.
 export const MAX_ROWS = 10;
 
-export function Nodes({ nodes, now }: { nodes: NodeOverview[]; now: number }) {
+export function Nodes({ nodes, isBft, now }: { nodes: NodeOverview[]; isBft: boolean; now: number }) {
   const [showAll, setShowAll] = useState(false);
   const shown = showAll || nodes.length <= MAX_ROWS ? nodes : nodes.filter(needsAttention);
   const rest = nodes.length - shown.length;
@@ -46,11 +47,15 @@ export function Nodes({ nodes, now }: { nodes: NodeOverview[]; now: number }) {
           </tbody>
         </table>
       </Scroll>
-      {rest > 0 && (
-        <button type="button" class="plain" onClick={() => setShowAll(true)}>
+      {(showAll || rest > 0) && (
+        <ShowMore isExpanded={showAll} expand={setShowAll}>
           Show the other {rest} nodes, all healthy
-        </button>
+        </ShowMore>
       )}
+      <p class="note">
+        Throughput counts a request at the node that received it from a client. <code>cluster monitor</code> counts a write at{" "}
+        {isBft ? "every validator" : "the leader that commits it"}.
+      </p>
     </Panel>
   );
 }

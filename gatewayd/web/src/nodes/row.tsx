@@ -33,12 +33,12 @@ export function Row({ node, daemons, isLeader, now }: Props) {
           {node.state_text || node.state}
         </span>
       </td>
-      <Value label="Replication lag" isOutlier={isOutlier("lag_ms")}>
+      <Value label="Replication lag" isOutlier={isOutlier("lag_ms")} isPrimary>
         {ifOnline(node.lag_ms, (ms) => formatLatency(ms * 1000)) ?? (isLeader && !isOffline ? "leader" : null)}
       </Value>
       <Value label="Throughput (req/s)" isPrimary>
         {ifOnline(node.requests_per_s, count)}
-        {ifOnline(node.writes_per_s, (writes) => writes > 0 && <small>{count(writes)} writes</small>)}
+        {ifOnline(node.writes_per_s, (writes) => writes > 0 && <small>{count(writes)} writes received</small>)}
       </Value>
       <Value label="Write p99" isOutlier={isOutlier("write_us")} isPrimary>
         {ifOnline(node.write_us, formatLatency)}

@@ -4,6 +4,7 @@ import type { NodeOverview, ThreadOverview } from "../api.ts";
 import { percent } from "../format.ts";
 import { Panel } from "../ui/panel.tsx";
 import { Scroll } from "../ui/scroll.tsx";
+import { ShowMore } from "../ui/show-more.tsx";
 import { DAEMONS, MAX_ROWS } from "./panel.tsx";
 
 // A thread cannot use more than one core, so from here on it is about to limit its node.
@@ -47,10 +48,10 @@ export function Threads({ nodes }: { nodes: NodeOverview[] }) {
           </tbody>
         </table>
       </Scroll>
-      {rest > 0 && (
-        <button type="button" class="plain" onClick={() => setShowAll(true)}>
+      {(showAll || rest > 0) && (
+        <ShowMore isExpanded={showAll} expand={setShowAll}>
           Show {rest} less busy {rest === 1 ? "node" : "nodes"}
-        </button>
+        </ShowMore>
       )}
     </Panel>
   );

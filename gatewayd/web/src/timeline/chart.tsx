@@ -34,7 +34,6 @@ export function Chart({ history, columns, scale, nodes, isBft, bottom }: Props) 
   const shown = trackedNodes(history, nodes);
   const names = shortNames([...new Set([...nodes, ...shown])], isWide ? 16 : 12);
   const top = tracksTop(isWide);
-  const shared = isBft ? "rotating" : nodes.length > 1 ? "each partition has its own leader" : (nodes[0] ?? "");
   const rest = nodes.length - shown.length;
   return (
     <>
@@ -48,7 +47,7 @@ export function Chart({ history, columns, scale, nodes, isBft, bottom }: Props) 
       <Throughput top={42} scale={scale} columns={columns} middle={middle} />
       <Latency top={42 + THROUGHPUT_HEIGHT + 36} scale={scale} columns={columns} middle={middle} />
       <Label y={top} text={isBft ? "Proposer" : "Leader"} {...(isWide && { detail: "and node events" })} />
-      <Leaders top={top} scale={scale} history={history} names={names} shared={shared} />
+      <Leaders top={top} scale={scale} history={history} names={names} isBft={isBft} />
       {shown.map((name, at) => (
         <Track
           key={name}
@@ -60,7 +59,7 @@ export function Chart({ history, columns, scale, nodes, isBft, bottom }: Props) 
       ))}
       {rest > 0 && (
         <text x={left} y={bottom - 11}>
-          {shown.length === 0 ? "No node events." : `No events on the other ${rest} nodes.`}
+          {shown.length === 0 ? "No node events." : `No events on the other ${rest === 1 ? "node" : `${rest} nodes`}.`}
         </text>
       )}
       {ticks(scale).map(([at, text]) => (

@@ -12,6 +12,8 @@ export interface Column {
   /** The bucket positions of p50 and p99, or null if there were no writes. */
   p50: number | null;
   p99: number | null;
+  /** The nodes that have not reported all of this time. */
+  unreported: string[];
 }
 
 /** Returns the columns in time order, with null where there is no data. */
@@ -43,5 +45,6 @@ function merge(points: Point[], from: number): Column {
     counts,
     p50: quantile(counts, 0.5),
     p99: quantile(counts, 0.99),
+    unreported: [...new Set(points.flatMap((point) => point.unreported))],
   };
 }

@@ -42,7 +42,8 @@ export function TimelinePanel({ feedState: { history, timeWindow, historyError }
       ))}
     </div>
   );
-  const subtitle = readout || (history && history.window !== timeWindow ? historyError || "Loading…" : "Hover over the chart for details.");
+  const subtitle =
+    readout || (history && history.window !== timeWindow ? historyError || "Loading…" : "Tap or point at the chart for details.");
   return (
     <Panel id="timeline" title={title} subtitle={subtitle} controls={controls}>
       {fitted ? <Timeline history={fitted} nodes={nodes} isBft={isBft} onReadout={setReadout} /> : <p>No history has been received yet.</p>}
@@ -109,7 +110,7 @@ function Timeline({ history, nodes, isBft, onReadout }: TimelineProps) {
             {(event, index) => (
               <li key={`${event.at_unix_ms} ${event.text}`}>
                 <span class="flag">{index + 1}</span>
-                <time>{formatTimestamp(event.at_unix_ms, history.until_unix_ms)}</time>
+                <time dateTime={new Date(event.at_unix_ms).toISOString()}>{formatTimestamp(event.at_unix_ms, history.until_unix_ms)}</time>
                 <span>{event.text}</span>
               </li>
             )}
@@ -123,7 +124,8 @@ function Timeline({ history, nodes, isBft, onReadout }: TimelineProps) {
 function describe(column: Column | null, at: number, now: number): string {
   const when = formatTimestamp(at, now);
   if (!column) return `${when}: no data`;
-  const { reads, writes, failed, p50, p99 } = column;
+  const { reads, writes, failed, p50, p99, unreported } = column;
   const latency = p50 === null || p99 === null ? "no writes" : `p50 ${formatLatency(latencyAt(p50))}, p99 ${formatLatency(latencyAt(p99))}`;
-  return `${when}: ${count(reads)} reads, ${count(writes)} writes${failed > 0 ? `, ${count(failed)} failed` : ""} per second; ${latency}`;
+  const caveat = unreported.length > 0 ? `; incomplete for ${unreported.join(", ")}` : "";
+  return `${when}: ${count(reads)} reads, ${count(writes)} writes${failed > 0 ? `, ${count(failed)} failed` : ""} per second; ${latency}${caveat}`;
 }

@@ -5,7 +5,6 @@ import type { Scale } from "./scale.ts";
 export const LEADER_HEIGHT = 26;
 export const TRACK_HEIGHT = 20;
 const MAX_TRACKS = 12;
-const LEADER_KNOWN_MS = 20_000;
 
 // The label and style of each kind of annotation.
 const KINDS: Record<string, [string, string]> = {
@@ -28,19 +27,17 @@ interface LeadersProps {
   scale: Scale;
   history: History;
   names: Map<string, string>;
-  /** The label to show when there is no single leader. */
-  shared: string;
+  /** Whether the cluster is in BFT mode, where the proposer rotates. */
+  isBft: boolean;
 }
 
-export function Leaders({ top, scale, history: { leaders, points, step_ms: step }, names, shared }: LeadersProps) {
-  // Leadership comes from ten-second samples, so it is unknown until the first one is complete.
-  if (leaders.length === 0 && points.length * step < LEADER_KNOWN_MS) return null;
-  if (leaders.length === 0) {
+export function Leaders({ top, scale, history: { leaders }, names, isBft }: LeadersProps) {
+  if (isBft) {
     return (
       <g>
         <rect x={scale.left} y={top} width={scale.right - scale.left} height="20" class="leads" />
         <text x={scale.left + 8} y={top + 14} class="strong">
-          {shared}
+          rotating
         </text>
       </g>
     );
@@ -72,9 +69,10 @@ const nameOf = (node: string, names: Map<string, string>) => (node === "" ? "no 
 const fits = (text: string, left: number, right: number) => right - left > text.length * 7 + 12;
 
 // Labels the current leader to the left of its bar if the bar is still too short for the name.
-function LastLeader({ top, scale, leaders, names }: Omit<LeadersProps, "history" | "shared"> & { leaders: History["leaders"] }) {
+function LastLeader({ top, scale, leaders, names }: Omit<LeadersProps, "history" | "isBft"> & { leaders: History["leaders"] }) {
   const last = leaders.at(-1);
-  const before = leaders.at(-2);
+  // Skip the moment without a leader that an election takes.
+  const before = leaders.slice(0, -1).findLast((it) => scale.x(it.until_unix_ms) - scale.x(it.from_unix_ms) > 2);
   if (!last || !before) return null;
   const text = nameOf(last.node, names);
   const [left, right] = [scale.x(last.from_unix_ms), scale.x(last.until_unix_ms)];

@@ -1,6 +1,7 @@
 // Shows the first items of a list and a button that reveals the rest.
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
+import { ShowMore } from "./show-more.tsx";
 
 interface Props<T> {
   items: T[];
@@ -17,11 +18,11 @@ export function ExpandableList<T>({ items, limit, noun, children }: Props<T>) {
   return (
     <>
       {(showAll || rest <= 1 ? items : items.slice(0, limit)).map(children)}
-      {!showAll && rest > 1 && (
+      {rest > 1 && (
         <li>
-          <button type="button" class="plain" onClick={() => setShowAll(true)}>
+          <ShowMore isExpanded={showAll} expand={setShowAll}>
             Show {rest} {noun}
-          </button>
+          </ShowMore>
         </li>
       )}
     </>

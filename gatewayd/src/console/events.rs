@@ -7,6 +7,7 @@ use crate::stats::journal::{gaps, overlaps, span};
 use crate::text::{count, data_group, duration, sentence};
 use mareedb_api::v1::{self, Period, PeriodKind};
 use std::cmp::Reverse;
+use std::ops::Range;
 
 /// Maximum number of events shown.
 const EVENTS_MAX: usize = 30;
@@ -34,6 +35,7 @@ pub(super) fn events(
     changes: &[v1::LeaderChange],
     samples: &SamplesByNode,
 ) -> Vec<v1::Event> {
+    let observations = observations(journal);
     let blocked = journal.periods.iter().filter(|it| it.kind() == PeriodKind::Leader && it.node.is_empty());
     let served = gaps(&Vec::from_iter(blocked.map(span)));
     let is_notable = |period: &&Period| {
@@ -45,7 +47,8 @@ pub(super) fn events(
             _ => true,
         }
     };
-    let mut events: Vec<Ranked> = journal.periods.iter().filter(is_notable).filter_map(describe).collect();
+    let notable = journal.periods.iter().filter(is_notable);
+    let mut events: Vec<Ranked> = notable.filter_map(|period| describe(period, &observations)).collect();
     events.extend(restarts(&journal.periods));
     events.extend(elections(from, changes));
     events.extend(failures(from, samples));
@@ -55,9 +58,21 @@ pub(super) fn events(
     events.into_iter().map(|(_, at_unix_ms, text)| v1::Event { at_unix_ms, text }).collect()
 }
 
-fn describe(period: &Period) -> Option<Ranked> {
+/// Returns the times during which the cluster was observed. A period that starts or ends with one of them may have been
+/// longer than its record.
+pub(super) fn observations(journal: &v1::Journal) -> Vec<Range<u64>> {
+    journal.periods.iter().filter(|period| period.kind() == PeriodKind::Observed).map(span).collect()
+}
+
+fn describe(period: &Period, observations: &[Range<u64>]) -> Option<Ranked> {
     let Period { node, other_node, from_unix_ms: at, .. } = period;
-    let lasted = period.until_unix_ms.map(|until| duration(until.saturating_sub(*at)));
+    let lacks_start = observations.iter().any(|observed| observed.start == *at);
+    let lasted = period.until_unix_ms.map(|until| {
+        let time = duration(until.saturating_sub(*at));
+        let is_partial = lacks_start || observations.iter().any(|observed| observed.end == until);
+        if is_partial { format!("at least {time}") } else { time }
+    });
+    let caveat = if lacks_start && lasted.is_none() { " This may have happened earlier." } else { "" };
     let group = data_group(period.group);
     let (rank, text) = match (period.kind(), lasted) {
         (PeriodKind::Leader, Some(time)) => {
@@ -98,7 +113,7 @@ fn describe(period: &Period) -> Option<Ranked> {
             return None;
         }
     };
-    Some((rank, *at, text))
+    Some((rank, *at, text + caveat))
 }
 
 /// Returns one event for each burst of restarts. `periods` is ordered by condition and time.

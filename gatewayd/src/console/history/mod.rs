@@ -2,7 +2,7 @@
 //!
 //! Counts are summed and peaks are preserved. Percentiles are never averaged.
 
-use super::events::events;
+use super::events::{events, observations};
 use crate::stats::{FAILURES, SamplesByNode};
 use crate::text::{count, some_of};
 use mareedb_api::ErrorCode;
@@ -186,6 +186,7 @@ fn marks(journal: &v1::Journal) -> Vec<v1::Mark> {
 /// Returns the latest elections, newest first, each with the pause that it ended. They may predate the window.
 fn leader_changes(journal: &v1::Journal, elections: &[v1::Election]) -> Vec<v1::LeaderChange> {
     const SHOWN_MAX: usize = 20;
+    let observations = observations(journal);
     let changes = elections.iter().take(SHOWN_MAX).enumerate().map(|(at, election)| {
         let before = elections[at + 1..].iter().find(|before| before.group == election.group);
         // The leader's term identifies the pause. A later one in the same term ended without an election.
@@ -193,6 +194,8 @@ fn leader_changes(journal: &v1::Journal, elections: &[v1::Election]) -> Vec<v1::
             period.kind() == PeriodKind::Leaderless && (period.group, period.term) == (election.group, election.term)
         });
         let pause = pause.filter(|pause| pause.from_unix_ms <= election.at_unix_ms.saturating_add(CLOCK_SKEW_MS));
+        // The length is unknown if no node saw the start, as after a restart of the whole cluster.
+        let pause = pause.filter(|pause| observations.iter().all(|observed| observed.start != pause.from_unix_ms));
         v1::LeaderChange {
             at_unix_ms: election.at_unix_ms,
             group: election.group,

@@ -113,6 +113,27 @@ fn the_outage_of_one_partition_is_an_event_but_not_the_pause_of_an_earlier_elect
 }
 
 #[test]
+fn the_length_of_an_outage_is_not_stated_if_a_part_was_not_observed() {
+    let periods = vec![
+        period(PeriodKind::Observed, "", 900, Some(800)),
+        period(PeriodKind::Observed, "", 150, None),
+        period(PeriodKind::Leader, "", 150, Some(100)),
+        v1::Period { group: 1, term: 2, ..period(PeriodKind::Leaderless, "", 150, Some(100)) },
+        v1::Period { is_stopped: true, ..period(PeriodKind::Offline, "node2", 820, Some(800)) },
+        v1::Period { is_stopped: true, ..period(PeriodKind::Offline, "node2", 150, None) },
+    ];
+    let history =
+        history_of(periods, &[election(100, 2, "node1", "no leader was known"), election(9_000, 1, "node1", "")]);
+    let expected = [
+        (100, "node1 became leader again: no leader was known."),
+        (150, "No leader for at least 50 s: reads and writes were blocked."),
+        (150, "node2 went down. This may have happened earlier."),
+        (820, "node2 was down for at least 20 s."),
+    ];
+    assert_eq!(texts(&history), expected);
+}
+
+#[test]
 fn restarts_name_their_daemon() {
     let restart = |(daemon, ago): (&str, u64)| v1::Period {
         daemon: daemon.into(),

@@ -231,11 +231,14 @@ fn failures(from: u64, samples: &SamplesByNode, journal: &v1::Journal) -> v1::Fa
         all => format!("{} failed with a server-side error.", request_count(all)),
     };
     let offline = journal.periods.iter().filter(|period| period.kind() == PeriodKind::Offline);
+    let state = if offline.clone().all(|period| period.is_stopped) { "down" } else { "unreachable" };
     let offline: BTreeSet<&String> = offline.map(|period| &period.node).collect();
     let text = match offline.len() {
         0 => reported,
-        1 => format!("{reported} Requests that did not reach {} while it was down are unknown.", some_of(offline)),
-        _ => format!("{reported} Requests that did not reach {} while they were down are unknown.", some_of(offline)),
+        1 => format!("{reported} Requests that did not reach {} while it was {state} are unknown.", some_of(offline)),
+        _ => {
+            format!("{reported} Requests that did not reach {} while they were {state} are unknown.", some_of(offline))
+        }
     };
     v1::Failures { text, items }
 }

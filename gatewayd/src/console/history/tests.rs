@@ -82,6 +82,8 @@ fn a_crash_is_not_blamed_for_an_earlier_election_and_no_claim_is_made_about_its_
         history.failures.unwrap().text,
         "The nodes reported no server-side errors. Requests that did not reach node2 while it was down are unknown."
     );
+    let cut_off = history_of(vec![period(PeriodKind::Offline, "node2", 100, None)], &[]);
+    assert!(cut_off.failures.unwrap().text.ends_with("node2 while it was unreachable are unknown."));
 }
 
 #[test]

@@ -163,9 +163,9 @@ impl Authority {
         let parsed = all.iter().filter_map(|der| Some((der, parse_x509_certificate(der).ok()?.1)));
         let mut own =
             parsed.filter(|(_, it)| it.is_ca() && it.public_key().subject_public_key.as_ref() == key.der_bytes());
-        let (der, own) = own
-            .next_back()
-            .ok_or_else(|| invalid(&format_args!("is not the key of a CA in {}: check --dir", path.display())))?;
+        let (der, own) = own.next_back().ok_or_else(|| {
+            invalid(&format_args!("is not the key of an X.509 version 3 CA in {}: check --dir", path.display()))
+        })?;
         let is_ours = own.subject().iter_organization().any(|it| it.as_str() == Ok(ORGANIZATION));
         let cluster = own.subject().iter_organizational_unit().find_map(|it| it.as_str().ok()).filter(|_| is_ours);
         Ok(Authority {

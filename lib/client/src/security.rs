@@ -7,7 +7,7 @@ use futures::FutureExt;
 use hyper_util::rt::TokioIo;
 use mareedb_tls::rustls::pki_types::ServerName;
 use mareedb_tls::rustls::{ClientConfig, ProtocolVersion};
-use mareedb_tls::{Cause, FILE_BYTES_MAX, PemFile};
+use mareedb_tls::{Cause, FILE_BYTES_MAX, PemError, PemFile};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::AsRawFd;
@@ -106,11 +106,12 @@ pub fn read_pem_file(path: &Path) -> Result<(PemFile, Vec<u8>), Error> {
     Ok((pem_file, bytes))
 }
 
-fn tls_config(credentials: &Credentials) -> Result<ClientConfig, Error> {
+fn tls_config(credentials: &Credentials, accepts_version_1: bool) -> Result<ClientConfig, Error> {
     let read = |path: &Option<PathBuf>| path.as_deref().map(|path| Ok::<_, Error>(read_pem_file(path)?.0)).transpose();
     let (ca, identity) = (read(&credentials.ca)?, read(&credentials.cert)?);
     let name = |path: &Option<PathBuf>| path.as_deref().map_or("this system".into(), |path| path.display().to_string());
-    if let Some(identity) = &identity {
+    let is_exempt = |it: &&PemFile| accepts_version_1 && it.certificate() == Err(PemError::Version1);
+    if let Some(identity) = identity.as_ref().filter(|it| !is_exempt(it)) {
         let cert_error = |reason: &dyn std::fmt::Display| Error::Other(format!("{} {reason}", name(&credentials.cert)));
         let until_ms =
             identity.certificate().map_err(|reason| cert_error(&reason))?.expires_unix_s.saturating_mul(1_000);
@@ -204,8 +205,21 @@ impl Security {
     /// # Errors
     /// Returns the same errors as [`Security::new`].
     pub fn with_tls(credentials: &Credentials) -> Result<Security, Error> {
+        Security::with_config(credentials, tls_config(credentials, false)?)
+    }
+
+    /// Works like [`Security::with_tls`] for an etcd, which unlike a node accepts a client certificate of X.509
+    /// version 1.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Security::new`].
+    pub fn with_tls_for_etcd(credentials: &Credentials) -> Result<Security, Error> {
+        Security::with_config(credentials, tls_config(credentials, true)?)
+    }
+
+    fn with_config(credentials: &Credentials, config: ClientConfig) -> Result<Security, Error> {
         Ok(Security {
-            tls: Some(Arc::new(tls_config(credentials)?)),
+            tls: Some(Arc::new(config)),
             authorization: authorization_header(credentials)?,
             ..Security::default()
         })

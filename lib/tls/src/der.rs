@@ -1,5 +1,6 @@
 //! Minimal DER support for the tasks that the libraries do not cover: deriving the alternative encodings of a
-//! signature, adding the public key to a private key, and finding a subject's common name.
+//! signature, adding the public key to a private key, finding a subject's common name, and finding the public key of a
+//! version 1 certificate.
 
 use rustls::pki_types::{PrivateKeyDer, PrivateSec1KeyDer};
 
@@ -61,6 +62,13 @@ pub(crate) fn common_name(subject: &[u8]) -> Option<&str> {
     let mut names = attributes.filter_map(|[kind, value]| (kind.encoded == COMMON_NAME).then_some(value));
     let name = names.next().filter(|name| names.next().is_none() && STRINGS.contains(&name.encoded[0]))?;
     str::from_utf8(name.content).ok()
+}
+
+/// Returns the `SubjectPublicKeyInfo` of a certificate if it is of X.509 version 1, which has no version field.
+pub(crate) fn version_1_public_key(certificate: &[u8]) -> Option<&[u8]> {
+    let [signed] = fields(certificate)?;
+    let [serial, _algorithm, _issuer, _validity, _subject, public_key_info] = fields(signed.encoded)?;
+    (serial.encoded[0] == INTEGER).then_some(public_key_info.encoded)
 }
 
 fn encode(tag: u8, parts: &[&[u8]]) -> Option<Vec<u8>> {

@@ -30,7 +30,11 @@ fn with_key(files: &Files, setting: &'static str, key_setting: &'static str) -> 
     let Some(key) = files.get(key_setting) else {
         let file = PemFile::parse(bytes).map_err(blame(setting))?;
         let reason = format!("has no private key: concatenate the key and the certificate, or set {key_setting}");
-        return if file.own().is_ok() { Ok(Some(file)) } else { Err(blame(setting)(pem_error(reason))) };
+        return match file.own() {
+            Ok(_) => Ok(Some(file)),
+            Err(PemError::Version1) => Err(blame(setting)(PemError::Version1)),
+            Err(_) => Err(blame(setting)(pem_error(reason))),
+        };
     };
     let key = PemFile::private_key(key).map_err(blame(key_setting))?;
     let certificates = PemFile::all_certificates(bytes).map_err(blame(setting))?;

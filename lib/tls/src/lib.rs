@@ -44,7 +44,7 @@ pub fn client(authorities: &[CertificateDer<'static>], own: Option<&PemFile>) ->
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     let builder = builder.with_root_certificates(roots(authorities)?);
     let mut config = match own {
-        Some(own) => builder.with_client_cert_resolver(own.resolver()?),
+        Some(own) => builder.with_client_cert_resolver(own.client_resolver()?),
         None => builder.with_no_client_auth(),
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
@@ -146,6 +146,11 @@ pub fn diagnose(error: &Error) -> (Cause, String) {
         }
         Error::InvalidCertificate(ApplicationVerificationFailure) => {
             other("the peer's certificate does not identify a node of this cluster")
+        }
+        Error::InvalidCertificate(CertificateError::Other(reason))
+            if reason.0.downcast_ref() == Some(&webpki::Error::UnsupportedCertVersion) =>
+        {
+            other("the peer's certificate is of X.509 version 1, but version 3 is required")
         }
         Error::InvalidCertificate(reason) => {
             let is_name = matches!(reason, NotValidForName | NotValidForNameContext { .. });

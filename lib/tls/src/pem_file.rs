@@ -2,6 +2,7 @@
 //! a renewal is never seen half applied.
 
 use crate::chain::Authorities;
+use crate::der::version_1_public_key;
 use crate::{Certificate, Validity, provider};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -18,6 +19,12 @@ pub enum PemError {
     /// The file contains no CA to verify peers with.
     #[error("has no CA to verify peers with: append the CA certificate to the file")]
     NoAuthority,
+    /// The certificate of the private key is of X.509 version 1, which can only be presented to other programs.
+    #[error(
+        "has an X.509 version 1 certificate, but version 3 is required: issue it again with an extension, as in \
+         openssl x509 -req -extfile FILE"
+    )]
+    Version1,
     /// Any other problem.
     #[error("{0}")]
     Other(String),
@@ -59,8 +66,17 @@ impl From<KeyProblem> for PemError {
 pub struct PemFile {
     /// The private key with its certificate and the intermediate CAs.
     own: Option<(Arc<CertifiedKey>, Certificate)>,
+    /// The same in place of `own`, if the certificate is of X.509 version 1.
+    version_1: Option<Arc<CertifiedKey>>,
     /// All other certificates.
     pub authorities: Vec<CertificateDer<'static>>,
+}
+
+fn public_key_info(der: &CertificateDer<'_>) -> Option<Vec<u8>> {
+    match EndEntityCert::try_from(der) {
+        Ok(parsed) => Some(parsed.subject_public_key_info().to_vec()),
+        Err(_) => version_1_public_key(der).map(<[u8]>::to_vec),
+    }
 }
 
 fn is_root(der: &CertificateDer<'_>) -> bool {
@@ -104,7 +120,7 @@ impl PemFile {
         let text = normalise(bytes)?;
         let (authorities, mut keys) = (sections(&text)?, sections::<PrivateKeyDer<'static>>(&text)?);
         let Some(key) = keys.pop() else {
-            return Ok(PemFile { own: None, authorities });
+            return Ok(PemFile { own: None, version_1: None, authorities });
         };
         if !keys.is_empty() {
             return Err(pem_error("has multiple private keys: keep only one"));
@@ -123,27 +139,37 @@ impl PemFile {
         key: &PrivateKeyDer<'_>,
     ) -> Result<PemFile, KeyProblem> {
         let load = |key| provider().key_provider.load_private_key(key).ok();
-        let completed = |der| {
-            let public_key_info = EndEntityCert::try_from(der).ok()?.subject_public_key_info();
-            load(crate::der::with_public_key(key, &public_key_info)?)
-        };
+        let completed = |der| load(crate::der::with_public_key(key, &public_key_info(der)?)?);
         let key =
             load(key.clone_key()).or_else(|| authorities.iter().find_map(completed)).ok_or(KeyProblem::Unsupported)?;
-        let matches_key =
-            |der: &CertificateDer<'static>| CertifiedKey::new(vec![der.clone()], key.clone()).keys_match().is_ok();
-        let own: Vec<_> = authorities.extract_if(.., |der| matches_key(der)).collect();
+        let public_key = key.public_key().map(|it| it.to_vec()).ok_or(KeyProblem::Unsupported)?;
+        let own: Vec<_> =
+            authorities.extract_if(.., |der| public_key_info(der).as_ref() == Some(&public_key)).collect();
+        let with_chain = |der: &CertificateDer<'static>| {
+            let intermediates = authorities.iter().filter(|der| !is_root(der));
+            Arc::new(CertifiedKey::new([der].into_iter().chain(intermediates).cloned().collect(), key.clone()))
+        };
         // The file may contain both the old and the renewed certificate. Use the one that expires last.
-        let own = own.into_iter().filter_map(|der| Some((Certificate::read(&der)?, der)));
-        let (certificate, der) = own.max_by_key(|(it, _)| it.expires_unix_s).ok_or(KeyProblem::NoCertificate)?;
-        let intermediates = authorities.iter().filter(|der| !is_root(der)).cloned();
-        let chain = [der].into_iter().chain(intermediates).collect();
-        Ok(PemFile { own: Some((Arc::new(CertifiedKey::new(chain, key)), certificate)), authorities })
+        let latest =
+            own.iter().filter_map(|der| Some((Certificate::read(der)?, der))).max_by_key(|it| it.0.expires_unix_s);
+        let (own, version_1) = match (latest, own.iter().rfind(|der| version_1_public_key(der).is_some())) {
+            (Some((certificate, der)), _) => (Some((with_chain(der), certificate)), None),
+            (None, Some(der)) => (None, Some(with_chain(der))),
+            (None, None) => return Err(KeyProblem::NoCertificate),
+        };
+        Ok(PemFile { own, version_1, authorities })
     }
 
     pub(crate) fn own(&self) -> Result<&(Arc<CertifiedKey>, Certificate), PemError> {
-        self.own
-            .as_ref()
-            .ok_or_else(|| pem_error("has no private key: concatenate the key and the certificate into one file"))
+        self.own.as_ref().ok_or_else(|| match self.version_1 {
+            Some(_) => PemError::Version1,
+            None => pem_error("has no private key: concatenate the key and the certificate into one file"),
+        })
+    }
+
+    /// Like [`PemFile::resolver`], but for a client, whose server may accept a certificate of any version.
+    pub(crate) fn client_resolver(&self) -> Result<Arc<SingleCertAndKey>, PemError> {
+        self.version_1.clone().map_or_else(|| self.resolver(), |key| Ok(Arc::new(key.into())))
     }
 
     /// Returns the validity of the server certificate, or of the CA in its chain that expires before it.
@@ -160,7 +186,7 @@ impl PemFile {
     /// Returns the certificate that matches the private key.
     ///
     /// # Errors
-    /// Returns an error if the file has no private key.
+    /// Returns an error if the file has no private key, or if that certificate is of X.509 version 1.
     pub fn certificate(&self) -> Result<&Certificate, PemError> {
         Ok(&self.own()?.1)
     }
@@ -175,6 +201,7 @@ impl PemFile {
 
     /// Returns all certificates, starting with the one that matches the private key.
     pub fn certificates(&self) -> impl Iterator<Item = &CertificateDer<'static>> {
-        self.own.iter().filter_map(|(own, _)| own.cert.first()).chain(&self.authorities)
+        let own = self.own.iter().map(|(own, _)| own).chain(&self.version_1);
+        own.filter_map(|own| own.cert.first()).chain(&self.authorities)
     }
 }

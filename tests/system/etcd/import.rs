@@ -2,6 +2,7 @@
 
 use super::backup::{LEASE, assert_continues, contents, fill, native_client};
 use super::{EtcdClient, await_etcd, bytes, etcd_cluster, pb, serving_etcd};
+use crate::support::pki::{KeyFormat, write_version_1};
 use crate::support::real_etcd::{RealEtcd, run_tool};
 use crate::support::{
     await_healthy, cli_path, code_and_text, healthy, poll_until, run, run_ok, stop, stop_and_verify_data, test_cluster,
@@ -138,6 +139,43 @@ async fn import_warns_of_unseen_keys_and_lost_protection_and_accepts_a_self_sign
             code_and_text(cli.args(command.starts_with("user").then_some("--no-password")).output().unwrap());
         assert_eq!(code, 0, "{command}: {text}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_version_1_certificate_is_presented_to_etcd_and_rejected_by_name_elsewhere() {
+    let dir = tempfile::tempdir().unwrap();
+    let authority = Authority::new(cli_path(), dir.path()).unwrap();
+    let [ca, key] = ["ca.pem", "ca.key"].map(|name| authority.dir.join(name).display().to_string());
+    let [client, trusted] = ["client.pem", "client.crt"].map(|name| dir.path().join(name).display().to_string());
+    write_version_1(KeyFormat::EcdsaSec1, client.as_ref());
+    let flags = ["--cert-file", &ca, "--key-file", &key, "--trusted-ca-file", &trusted, "--client-cert-auth"];
+    let (Some(real), testbed) = tokio::join!(RealEtcd::start_with_tls(&flags), etcd_cluster(1, "")) else { return };
+    let (node, url) = (&testbed.cluster.nodes[0], real.tls_url());
+    EtcdClient::new(real.addr).put("a", "b").await.unwrap();
+    let import = ["import", "--etcd", &url, "--space", "etcd", "--etcd-ca", &ca, "--etcd-cert", &client];
+    run(node, &import[..7], 1);
+    assert!(run_ok(node, &import).contains("imported 1 key"));
+
+    assert!(run(node, &["get", "a", "--cert", &client], 64).contains("X.509 version 1"));
+    let read = |file: &str| std::fs::read(file).unwrap();
+    authority.run(&["issue", "node1=127.0.0.1"]).unwrap();
+    for settings in [
+        &["tls.file"][..],
+        &["tls.file", "tls.key_file"],
+        &["tls.public_file"],
+        &["etcd.cert_file"],
+        &["etcd.cert_file", "etcd.key_file"],
+    ] {
+        let mut files =
+            mareedb_tls::Files::from([("tls.file".into(), std::fs::read(authority.file("node1")).unwrap())]);
+        files.extend(settings.iter().map(|setting| ((*setting).to_owned(), read(&client))));
+        let now_unix_s = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+        let error = mareedb_tls::NodeTls::from_files(&files, "mareedb", "node1", now_unix_s).err().unwrap();
+        assert_eq!((error.setting, error.reason), (settings[0], mareedb_tls::PemError::Version1));
+    }
+    let certificate = &mareedb_client::read_pem_file(trusted.as_ref()).unwrap().0.authorities[0];
+    let rejected = mareedb_tls::rustls::server::ParsedCertificate::try_from(certificate).err().unwrap();
+    assert!(mareedb_tls::explain(&rejected).contains("X.509 version 1"), "{rejected}");
 }
 
 /// RESTORE-1, RESTORE-2, RESTORE-4

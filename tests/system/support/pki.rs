@@ -3,7 +3,7 @@
 use mareedb_client::{Credentials, Security};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::tls::{Authority, set_security};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType, SigningKey};
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -38,6 +38,41 @@ fn write_key(format: KeyFormat, file: &Path) -> KeyPair {
         _ => openssl(&format!("pkey -traditional -in {} -out", pkcs8.display()), file),
     }
     KeyPair::from_pem(&text).unwrap()
+}
+
+/// Writes a key to `file`, followed by a self-signed certificate of X.509 version 1.
+pub fn write_version_1(format: KeyFormat, file: &Path) {
+    let key = write_key(format, file);
+    let certificate = subject("client", YEAR).self_signed(&key).unwrap();
+    // Recent versions of the libraries write only version 3. Without extensions, the version field is the difference.
+    let element = |tag: u8, content: &[u8]| match u16::try_from(content.len()).unwrap().to_be_bytes() {
+        [0, short @ ..=0x7f] => [&[tag, short], content].concat(),
+        [0, low] => [&[tag, 0x81, low], content].concat(),
+        [high, low] => [&[tag, 0x82, high, low], content].concat(),
+    };
+    let (mut fields, mut rest) = (Vec::new(), split_element(split_element(certificate.der()).1).1);
+    while !rest.is_empty() {
+        let field = split_element(rest).0;
+        fields.push(field);
+        rest = &rest[field.len()..];
+    }
+    let signed = element(0x30, &fields[1..7].concat());
+    let signature = element(0x03, &[&[0], &key.sign(&signed).unwrap()[..]].concat());
+    let der = file.with_extension("der");
+    fs::write(&der, element(0x30, &[&signed[..], fields[2], &signature].concat())).unwrap();
+    let pem = file.with_extension("crt");
+    openssl(&format!("x509 -inform DER -in {} -out", der.display()), &pem);
+    fs::write(file, [fs::read(file).unwrap(), fs::read(pem).unwrap()].concat()).unwrap();
+}
+
+/// Returns the encoding and the content of the first DER element.
+fn split_element(bytes: &[u8]) -> (&[u8], &[u8]) {
+    let (header, length) = match bytes[1] {
+        0x81 => (3, usize::from(bytes[2])),
+        0x82 => (4, usize::from(u16::from_be_bytes([bytes[2], bytes[3]]))),
+        short => (2, usize::from(short)),
+    };
+    (&bytes[..header + length], &bytes[header..header + length])
 }
 
 /// Returns the parameters of a certificate that was issued a year ago and stays valid for `left`.

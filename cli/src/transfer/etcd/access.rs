@@ -56,8 +56,10 @@ impl Access {
         };
         let cert = pair.as_ref().map(Input::path).or_else(|| self.etcd_cert.clone());
         let credentials = Credentials { ca: ca.as_ref().map(Input::path), cert, ..Credentials::default() };
-        let security = if is_https { Security::with_tls(&credentials) } else { Security::new(&credentials) };
-        let security = security.map_err(with_names)?;
+        if !is_https && credentials.ca.is_none() && credentials.cert.is_none() {
+            return Ok(Security::default());
+        }
+        let security = Security::with_tls_for_etcd(&credentials).map_err(with_names)?;
         let Some(path) = &credentials.ca else { return Ok(security) };
         let trusted = read_pem_file(path).map_err(with_names)?.0.certificates().cloned().collect();
         Ok(security.configure_tls(|config| verifier::install(config, trusted)))

@@ -115,6 +115,9 @@ enum Command {
     Lease(lease::Command),
     /// Run a command while holding a lock.
     Lock(lock::Lock),
+    /// Run the command of lock, which starts this one.
+    #[command(hide = true)]
+    LockGuard(lock::Guard),
     /// Write a point-in-time backup of all data to a file.
     Backup(backup::Backup),
     /// Restore a backup into a new cluster, or in place of a cluster's data.
@@ -172,7 +175,7 @@ impl Command {
         match self {
             Tamperlock(tamperlock::Command::Receipt(_)) => AccessKind::Keys,
             Command::Import(import) if import.is_restore() => AccessKind::Administration,
-            Command::EtcdFence(_) => AccessKind::Administration,
+            Command::EtcdFence(_) | Command::Retention(_) => AccessKind::Administration,
             Auth(_) | Backup(_) | Cert(_) | Cluster(_) | Debug(_) | Doctor | Licence(_) | Node(_) | Partition(_)
             | Restore(_) | Role(_) | Tamperlock(_) | User(_) => AccessKind::Administration,
             _ => AccessKind::Keys,
@@ -338,6 +341,7 @@ async fn run(cli: Cli) -> Result<Exit, Failure> {
         Command::Retention(retention) => retention.run(connect()?, format).await,
         Command::Lease(command) => command.run(connect()?, format).await,
         Command::Lock(lock) => lock.run(connect()?).await,
+        Command::LockGuard(guard) => guard.run().await,
         Command::Backup(backup) => backup.run(connect_bulk, format).await,
         Command::Restore(restore) => restore.run(connect_bulk()?, format).await,
         Command::Export(export) => export.run(connect_bulk()?).await,

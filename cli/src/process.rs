@@ -158,8 +158,13 @@ fn send(pid: u32, signal: Signal) {
 }
 
 /// Sends a signal to all descendants of this process, including the orphans that it has adopted.
-pub fn send_to_all(signal: Signal) {
-    for pid in descendants(std::process::id()) {
+fn send_to_all(signal: Signal) {
+    send_below(std::process::id(), signal);
+}
+
+/// Sends a signal to all descendants of a process.
+pub fn send_below(ancestor: u32, signal: Signal) {
+    for pid in descendants(ancestor) {
         send(pid, signal);
     }
 }

@@ -1,15 +1,18 @@
 //! The `lock` command, which runs a command while holding a lock and terminates it if the lock is lost.
 
+mod guard;
+
+pub use guard::Guard;
+
 use crate::failure::{Exit, Failure};
 use crate::output::{self, readable};
-use crate::process::{Signals, exit_code, kill_all, send_to_all, signal_on_parent_death};
+use crate::process::{Signals, exit_code, kill_all, send_below};
 use clap::Args;
 use mareedb_api::v1;
 use mareedb_client::{Client, Connection, ErrorCode, Lease};
 use nix::sys::signal::Signal;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
-use std::process::Command;
 use std::time::Duration;
 
 /// Grace period between SIGTERM and SIGKILL after the lock is lost. The cluster grants the lock to the next waiter half
@@ -121,12 +124,10 @@ impl Lock {
         let name = self.command[0].to_string_lossy();
         let failed = |error: std::io::Error| Failure::cannot_run(&name, &error);
         nix::sys::prctl::set_child_subreaper(true).map_err(|error| failed(error.into()))?;
-        let mut command = Command::new(&self.command[0]);
-        command.args(&self.command[1..]);
+        let mut command = Guard::around(&self.command);
         command
             .env("MAREEDB_LOCK_TOKEN", lock.token().to_string())
             .env("MAREEDB_LOCK_KEY", OsStr::from_bytes(lock.key()));
-        signal_on_parent_death(&mut command, Signal::SIGKILL);
         let mut child = command.spawn().map_err(failed)?;
         let reason = tokio::select! {
             biased;
@@ -138,7 +139,8 @@ impl Lock {
             },
             () = deleted(client, lock) => "its key was deleted".into(),
         };
-        send_to_all(Signal::SIGTERM);
+        // The guard would forward the signal, so the command would get it twice.
+        send_below(child.id(), Signal::SIGTERM);
         let _ = tokio::time::timeout(GRACE_PERIOD, signals.wait_for(&mut child)).await;
         kill_all(&mut child);
         Err(Failure::LockLost(format!(

@@ -228,6 +228,7 @@ faults! {
     ProgressNeedsEvent,
     /// Permissions on native keys are applied to etcd keys (ETCD-9).
     KeySpacesConfused,
+    KeySpaceOfLineIgnored,
     /// A login token does not depend on the user's password (ETCD-10).
     LoginOutlivesPassword,
     /// A serializable read ignores the revisions that the node has reported (ETCD-14).
@@ -260,6 +261,7 @@ faults! {
     BodyCheckedOnce,
     CaExpiryIgnored,
     CaOptional,
+    CapacityUnchecked,
     ClientCaAdmitsNodes,
     CloneIgnored,
     CloseIgnoresHolds,
@@ -322,6 +324,7 @@ faults! {
     HistoryDroppedInSplit,
     LastStepNotStopped,
     LeasesEndWhileDisabled,
+    LockLeavesChildren,
     LogUnlisted,
     LostCommitAborted,
     LostIdsReused,
@@ -354,6 +357,7 @@ faults! {
     ResultsUncounted,
     RestoreOmitsKeys,
     RestoreOmitsUsers,
+    RetentionUnprivileged,
     RetryAfterCommit,
     RetryIgnoresHold,
     RetryRenumbered,
@@ -366,6 +370,7 @@ faults! {
     SecondClusterAccepted,
     SecondKeyUnchecked,
     SetupUnlimited,
+    ShrinkIgnored,
     SilentMemberLost,
     SessionNumbersReused,
     SlotHidesOwnRecord,

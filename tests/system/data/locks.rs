@@ -2,14 +2,15 @@
 
 use super::watch::next;
 use super::{ChildProcess, Protection, cli, client_at, cluster, cluster_with, rest, run_ok};
-use crate::support::{TIMEOUT, cli_path};
+use crate::support::{TIMEOUT, cli_path, run};
 use http::Method;
 use mareedb_client::{Client, Lock};
 use mareedb_history::{Report, check::locks};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use std::io::Write;
-use std::process::Command;
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -82,6 +83,45 @@ async fn command_runs_only_while_its_lock_is_held() {
     run_ok(node, &["put", "job/0", "the first job"]);
     let token = run_ok(node, &["lock", "job", "--wait", "0", "--", "sh", "-c", "echo $MAREEDB_LOCK_TOKEN"]);
     assert!(token.trim().parse::<u64>().is_ok(), "{token}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lock_1_a_killed_lock_takes_all_processes_of_its_command_with_it() {
+    let (testbed, _) = cluster(1, "").await;
+    // An orphan in a session of its own, a child that ignores SIGTERM, and the command print their IDs.
+    let script =
+        "(setsid sh -c 'echo $$; exec sleep 60' &); sh -c 'trap \"\" TERM; echo $$; exec sleep 60' & echo $$; wait";
+    for kills_group in [false, true] {
+        let mut command = Command::new(cli_path());
+        command.args(["lock", "job", "--ttl", "1s", "--", "sh", "-c", script]).process_group(0);
+        let holder = ChildProcess::start(&mut command, &testbed);
+        let (pids, pid) = ([(); 3].map(|()| holder.next_line()), holder.child.id().cast_signed());
+        kill(Pid::from_raw(if kills_group { -pid } else { pid }), Signal::SIGKILL).unwrap();
+        let survivors = format!("for pid in {}; do kill -KILL $pid 2>&- && echo $pid; done; true", pids.join(" "));
+        let output = run_ok(&testbed.cluster.nodes[0], &["lock", "job", "--", "sh", "-c", &survivors]);
+        assert!(output.lines().all(|line| line.starts_with("waiting")), "LOCK-1: {output}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_under_a_lock_reads_its_terminal_and_receives_ctrl_c() {
+    let (testbed, _) = cluster(1, "").await;
+    let node = &testbed.cluster.nodes[0];
+    assert!(run(node, &["lock", "job", "--", "no-such-program"], 1).contains("cannot run no-such-program"));
+    // script(1) provides the terminal. A process that reads it from the background would be stopped.
+    let inner = "echo ready; read line < /dev/tty; (echo got-$line; exec sleep 60)";
+    let line = format!("exec {} --endpoint {} lock job -- sh -c '{inner}'", cli_path().display(), node.grpc());
+    let mut terminal = Command::new("script");
+    terminal.args(["-qec", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut terminal = terminal.spawn().unwrap();
+    let (mut keyboard, mut screen) =
+        (terminal.stdin.take().unwrap(), BufReader::new(terminal.stdout.take().unwrap()).lines());
+    for (shown, typed) in [("ready", "text\n"), ("got-text", "\x03")] {
+        assert!(screen.any(|line| line.unwrap().contains(shown)), "{shown}");
+        keyboard.write_all(typed.as_bytes()).unwrap();
+    }
+    assert_eq!(terminal.wait().unwrap().code(), Some(130));
+    run_ok(node, &["lock", "job", "--wait", "0", "--", "true"]);
 }
 
 /// Simulates a lock holder that crashes and restarts within its TTL while another program competes for the lock.

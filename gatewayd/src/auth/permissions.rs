@@ -111,6 +111,8 @@ pub(crate) enum Requirement<'a> {
     AnyPermission,
     /// Access to at least one native key. The specific keys are checked after the request is decoded.
     AnyKey,
+    /// Access to at least one native key, or the operator privilege.
+    Retention,
     Privilege(Power),
     /// At least one cluster privilege.
     AnyPrivilege,
@@ -194,9 +196,9 @@ fn keys_of(op: &Op) -> [Option<(Keys<'_>, bool)>; 2] {
         Op::Take(take) => {
             ((Keys::Range(&take.start, &take.end), true), take.to.as_ref().map(|to| Keys::Prefix(&to.prefix)))
         }
-        Op::Retain { prefix, .. } => ((Keys::Prefix(prefix), true), None),
-        // `router::leases` checks access to leases. Restores require a privilege.
+        // `router::leases` checks access to leases. Restores and the retention require a privilege.
         Op::Grant { .. }
+        | Op::Retain { .. }
         | Op::Renew { .. }
         | Op::Revoke { .. }
         | Op::ExpireDue
@@ -222,6 +224,11 @@ impl<'a> Requirement<'a> {
             Query::Sorted(sorted) => Requirement::Read(Keys::Range(&sorted.start, &sorted.end)),
             Query::Elections => Requirement::Privilege(Power::Monitor),
         }
+    }
+
+    /// Whether the request is checked again once it is decoded.
+    pub(crate) fn is_preliminary(self) -> bool {
+        matches!(self, Requirement::AnyKey | Requirement::Retention)
     }
 
     /// Whether the request only reads the status of the cluster.
@@ -539,6 +546,7 @@ impl Grant {
             Requirement::Stats => return privilege(Power::Monitor),
             Requirement::AnyPermission | Requirement::AnyPrivilege if !self.privileges.is_empty() => return None,
             Requirement::AnyPrivilege => return privilege(Power::Monitor),
+            Requirement::Retention if self.privileges.contains(&Power::Operator) => return None,
             Requirement::EtcdAnyKey | Requirement::EtcdRead(_) | Requirement::EtcdSteps(_) => {
                 return self.etcd.is_empty().then(|| "read or write etcd keys".into());
             }
@@ -554,7 +562,10 @@ impl Grant {
             Requirement::Txn(txn) => txn.success.first(),
             _ => None,
         };
+        planted!(RetentionUnprivileged if matches!(first, Some(Op::Retain { .. })) => return None);
         match first {
+            // ACCESS-12: history counts towards no quota, so it is not for a tenant to extend.
+            Some(Op::Retain { .. }) => privilege(Power::Operator),
             Some(Op::Etcd(request)) => self.missing_etcd_permission(request),
             Some(Op::Restore(_) | Op::AbandonRestore) => privilege(Power::Backup),
             Some(Op::Replace(_)) => Some("replace a key space with a transaction".into()),

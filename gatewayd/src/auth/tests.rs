@@ -68,7 +68,7 @@ fn sec_2_a_range_is_allowed_if_one_prefix_has_all_its_keys() {
 /// Generates an operation and the sets of keys that it reads (`false`) and writes (`true`).
 fn operation() -> impl Strategy<Value = (Op, Vec<(Vec<Bytes>, bool)>)> {
     let key = || prop::sample::select(words(b"ab", 2));
-    (0..10, key(), key(), prop::sample::select(ranges())).prop_map(|(kind, key, second, (start, end))| {
+    (0..9, key(), key(), prop::sample::select(ranges())).prop_map(|(kind, key, second, (start, end))| {
         let (one, range, order, value) = (vec![key.clone()], between(&start, &end), Order::Key, Bytes::new());
         let below = keys(|it| it.starts_with(&second));
         match kind {
@@ -86,7 +86,6 @@ fn operation() -> impl Strategy<Value = (Op, Vec<(Vec<Bytes>, bool)>)> {
             5 => (Op::Sorted { start, end, limit: 1, order }, vec![(range, false)]),
             6 => (Op::Count { start, end }, vec![(range, false)]),
             7 => (Op::DeleteRange { start, end, in_parts: false }, vec![(range, true)]),
-            8 => (Op::Retain { prefix: second, history_ms: 1 }, vec![(below, true)]),
             _ => {
                 let to = Some(Move { prefix: second, lifetime: None, puts_back: false });
                 (Op::Take(Box::new(Take { start, end, order, to })), vec![(range, true), (below, true)])

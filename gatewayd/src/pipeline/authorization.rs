@@ -72,14 +72,14 @@ impl RequestAuth {
                 });
             }
             // The request is checked again after decoding, where it can wait for the policy until its own timeout.
-            Rule::Needs(_, Requirement::AnyKey, fresh) if router.access.policy(fresh).is_none() => {
+            Rule::Needs(_, need, fresh) if need.is_preliminary() && router.access.policy(fresh).is_none() => {
                 return Ok(None);
             }
             Rule::Needs(name, need, fresh) => (name, need, fresh),
             Rule::Health | Rule::Open | Rule::Unlisted => return Ok(None),
         };
         let grant = router.allow(caller, name, need, fresh, deadline).await?;
-        if need != Requirement::AnyKey {
+        if !need.is_preliminary() {
             router.count_anonymous(caller, &grant, name);
         }
         let Some(audit_event) = &caller.audit_context else { return Ok(None) };
@@ -97,9 +97,7 @@ impl RequestAuth {
     pub(crate) fn check_at_end(&self, router: &Arc<Router>, body: Body) -> Body {
         planted!(BodyCheckedOnce => return body);
         let (name, need, fresh) = match self.rule {
-            Rule::Needs(name, need, fresh)
-                if need != Requirement::AnyKey && !hyper::body::Body::is_end_stream(&body) =>
-            {
+            Rule::Needs(name, need, fresh) if !need.is_preliminary() && !hyper::body::Body::is_end_stream(&body) => {
                 (name, need, fresh)
             }
             _ => return body,

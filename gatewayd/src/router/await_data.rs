@@ -31,10 +31,10 @@ pub(crate) fn awaiting_native_data() -> ApiError {
 
 /// Returns whether a request that needs this permission uses the native keys or leases, other than to restore them.
 pub(super) fn is_of_native_client(need: Requirement<'_>) -> bool {
-    use Requirement::{AnyKey, Ranges, Read, Txn, Write};
+    use Requirement::{AnyKey, Ranges, Read, Retention, Txn, Write};
     match need {
         Txn(txn) => !matches!(txn.success[..], [Op::Etcd(_) | Op::Restore(_) | Op::Replace(_) | Op::AbandonRestore]),
-        _ => matches!(need, AnyKey | Read(_) | Write(_) | Ranges(_)),
+        _ => matches!(need, AnyKey | Retention | Read(_) | Write(_) | Ranges(_)),
     }
 }
 

@@ -355,7 +355,7 @@ pub(super) fn routes() -> Vec<Route> {
             .summary("retain", "Extend the history retention of a prefix")
             .description(
                 "The retention applies from now on. Up to 16 prefixes can be retained, and none may be a prefix of \
-                 another.",
+                 another. Requires the operator privilege.",
             )
             .parameters(&[
                 RETAINED_PREFIX,
@@ -370,6 +370,7 @@ pub(super) fn routes() -> Vec<Route> {
             .statuses(&[FORBIDDEN, UNSUPPORTED, UNAVAILABLE, OUTCOME_UNKNOWN]),
         route(Method::DELETE, "/v1/retention", operation::RETENTION, kv::retention)
             .summary("endRetention", "Reset the history retention of a prefix to the default")
+            .description("Requires the operator privilege.")
             .parameters(&[RETAINED_PREFIX])
             .response("The updated retention.", &[document::<rest::Retention>()])
             .statuses(&[FORBIDDEN, UNSUPPORTED, UNAVAILABLE, OUTCOME_UNKNOWN]),

@@ -5,10 +5,12 @@
 
 use super::KvService;
 use crate::auth::ReadConsistency::{Linearizable, Local};
+use crate::auth::audit::{Event, Subject};
 use crate::auth::{Caller, Keys, Requirement};
 use crate::router::{PartitionRef, Router};
 use bytes::Bytes;
 use mareedb_api::keys::after_prefix;
+use mareedb_api::values::Power;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
 use mareedb_ipc::wire::stable::command::{Op, OpResult};
@@ -37,17 +39,27 @@ impl KvService {
     ) -> Result<v1::RetentionResponse, ApiError> {
         let router = &*self.router;
         let deadline = router.deadline(request.timeout_ms)?;
-        let grant = router.allow_keys(caller, "retention", Requirement::AnyKey, Linearizable, deadline).await?;
+        let grant = router.allow_keys(caller, "retention", Requirement::Retention, Linearizable, deadline).await?;
+        let is_operator = grant.missing_permission(Requirement::Privilege(Power::Operator)).is_none();
         let status = match request.set {
             None => common_status(router, deadline).await?,
             Some(v1::RetainedPrefix { prefix, history_ms, .. }) => {
-                self.write_one(caller, "retention", Op::Retain { prefix: prefix.clone(), history_ms }, "", deadline)
-                    .await?;
+                // The pipeline cannot tell a change from a query. Anyone but an operator is denied, and logged as such.
+                let description = format!("retain the history of {} for {history_ms} ms", Keys::Prefix(&prefix));
+                let act = is_operator.then_some(Subject { event: Event::Act, description, operation: None });
+                let entry = router.audit.begin(caller, &grant.user, "retention", act.into_iter().collect())?;
+                let op = Op::Retain { prefix: prefix.clone(), history_ms };
+                let written = self.write_one(caller, "retention", op, "", deadline).await;
+                if let Some(mut entry) = entry {
+                    entry.set_outcome(written.as_ref().map(|(revision, _)| *revision));
+                }
+                written?;
                 Box::pin(propagate(router, prefix, deadline)).await.map_err(|it| unconfirmed(router, it))?;
                 common_status(router, deadline).await.map_err(|it| unconfirmed(router, it))?
             }
         };
-        let prefixes = status.retained.into_iter().filter(|(prefix, ..)| grant.can_read(Keys::Prefix(prefix)));
+        let is_visible = |prefix: &[u8]| is_operator || grant.can_read(Keys::Prefix(prefix));
+        let prefixes = status.retained.into_iter().filter(|(prefix, ..)| is_visible(prefix));
         Ok(v1::RetentionResponse {
             oldest_revision: status.oldest.0,
             prefixes: prefixes

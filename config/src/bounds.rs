@@ -21,6 +21,14 @@ pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 pub const OUTCOME_BYTES_MAX: usize = 1600 << 10;
 /// Maximum size of a batch of log entries. A larger entry forms its own batch.
 pub const BATCH_BYTES_MAX: usize = 1 << 20;
+/// The free disk space that a node reserves, besides the size of its tables (docs/history.md).
+pub const DISK_RESERVE_BYTES: u64 = 96 << 20;
+/// Maximum size of the tables that counts towards the reserve. Larger trees are cleaned up in steps that need less.
+pub const DISK_RESERVE_TABLES_MAX: u64 = 3 << 29;
+/// With less data than this nothing is reserved, because deleting it would not help.
+pub const DISK_RESERVE_STORED_MIN: u64 = 4 << 20;
+/// The reserve is at most this multiple of the data, so that a very small disk remains usable.
+pub const DISK_RESERVE_FACTOR: u64 = 4;
 /// Minimum ring size. Tests use smaller rings, but a real node would constantly wait for free space.
 pub const RING_BYTES_MIN: u64 = 1 << 20;
 /// Maximum ring size.

@@ -59,6 +59,7 @@ fn services_match_the_contract() {
             "Auth.WhoAmI",
             "Backups.AbandonRestore",
             "Backups.Begin",
+            "Backups.CheckImport",
             "Backups.Read",
             "Backups.Restore",
             "Cluster.AddNode",

@@ -16,7 +16,7 @@ use crate::transfer::{Space, json_line};
 use clap::{Args, Subcommand};
 use mareedb_api::v1::backup_record::Record;
 use mareedb_api::{time, v1};
-use mareedb_client::backup::{self, BackupError, Counts, FileError, Summary};
+use mareedb_client::backup::{self, BackupError, Counts, FileError, Series, Summary};
 use mareedb_client::{Client, Connection};
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -64,7 +64,8 @@ pub struct Backup {
     /// Output file, pipe or directory, or - for standard output. In a directory, the backup gets a timestamped name.
     #[arg(required = true)]
     file: Option<PathBuf>,
-    /// After a successful backup to a directory, delete all but the newest N backups of this cluster.
+    /// After a successful backup to a directory, delete all but the newest N backups of this cluster. The last
+    /// one before the data shrank drastically is kept too.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     keep: Option<u16>,
     /// Leave out the partitions that have no leader, instead of failing. The backup is then marked as partial.
@@ -82,7 +83,7 @@ enum Command {
     Verify(ExistingBackup),
     /// Print the users in a backup, in the format that `auth import` reads.
     Users(ExistingBackup),
-    /// Print the keys in a backup as JSON lines, in the format that `import` reads.
+    /// Print the keys in a backup as JSON lines. `import` reads those of the native key space.
     Cat {
         #[command(flatten)]
         backup: ExistingBackup,
@@ -158,7 +159,7 @@ impl Extras {
     }
 }
 
-fn summary_json(path: &Path, Summary { moment, counts, resumed_at }: &Summary) -> serde_json::Value {
+fn summary_json(path: &Path, Summary { moment, counts, resumed_at, .. }: &Summary) -> serde_json::Value {
     let Extras { partitions, users, etcd_accounts } = Extras::of(moment);
     serde_json::json!({
         "file": path.to_string_lossy(),
@@ -184,7 +185,7 @@ fn summary_json(path: &Path, Summary { moment, counts, resumed_at }: &Summary) -
     })
 }
 
-fn summary_text(label: &str, path: &Path, Summary { moment, counts, resumed_at }: &Summary) -> String {
+fn summary_text(label: &str, path: &Path, Summary { moment, counts, resumed_at, .. }: &Summary) -> String {
     let resumed = if *resumed_at > 0 {
         format!("\nresumed after {} from an earlier run", counted(*resumed_at, "record"))
     } else {
@@ -227,21 +228,24 @@ fn show(label: &str, path: &Path, summary: &Summary, format: Format) -> Result<E
     }
 }
 
+/// Returns whether a path has a generated name, followed by `suffix`.
+fn has_generated_name(path: &Path, suffix: &str) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let time =
+        name.strip_prefix(NAME_AFFIXES.0).and_then(|rest| rest.strip_suffix(suffix)?.strip_suffix(NAME_AFFIXES.1));
+    time.is_some_and(|time| {
+        time.len() == "20261218T100000.000Z".len()
+            && time.ends_with('Z')
+            && time.as_bytes()[..8].iter().all(u8::is_ascii_digit)
+    })
+}
+
 /// Lists the backups in `dir` that have generated names, oldest first. Pass `.part` as `suffix` to list the incomplete
 /// ones instead.
 fn backups_in(dir: &Path, suffix: &str) -> Vec<PathBuf> {
-    let has_generated_name = |path: &PathBuf| {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let time =
-            name.strip_prefix(NAME_AFFIXES.0).and_then(|rest| rest.strip_suffix(suffix)?.strip_suffix(NAME_AFFIXES.1));
-        time.is_some_and(|time| {
-            time.len() == "20261218T100000.000Z".len()
-                && time.ends_with('Z')
-                && time.as_bytes()[..8].iter().all(u8::is_ascii_digit)
-        })
-    };
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut found: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(has_generated_name).collect();
+    let mut found: Vec<PathBuf> =
+        entries.map(|entry| entry.path()).filter(|path| has_generated_name(path, suffix)).collect();
     found.sort();
     found
 }
@@ -281,6 +285,38 @@ fn precedes(first: &v1::BackupMoment, second: &v1::BackupMoment) -> bool {
         && first.etcd.map(|etcd| etcd.revision) <= second.etcd.map(|etcd| etcd.revision)
 }
 
+/// Deletes all but the newest `keep` of the `older` backups, except for the last one before each drastic shrink.
+fn rotate(older: &[PathBuf], keep: usize, new: &Summary, secret: Option<&[u8]>) -> Result<(), Failure> {
+    let measure = |path: &Path| backup::measure(path, &new.moment.cluster_id, secret);
+    let series = Series { contains: &|path| has_generated_name(path, ""), measure: &measure };
+    for (at, old) in older.iter().enumerate().take(older.len().saturating_sub(keep)) {
+        // An overlapping run may have removed the next backup.
+        let successor = older[at + 1..].iter().find_map(|next| measure(next)).unwrap_or(new.counts.into());
+        let removed = backup::keep_before_shrink(old, successor, &series).and_then(|kept| match kept {
+            Some(kept) => {
+                report_kept("backup", &kept);
+                Ok(())
+            }
+            None => std::fs::remove_file(old),
+        });
+        if let Err(error) = removed
+            && error.kind() != ErrorKind::NotFound
+        {
+            return Err(file_failure(old, &error.into()));
+        }
+    }
+    Ok(())
+}
+
+/// Tells the operator about the result of [`backup::keep_before_shrink`]. `kind` is "backup" or "export".
+pub fn report_kept(kind: &str, kept: &Path) {
+    output::to_stderr(&format!(
+        "warning: an earlier {kind} was kept as {}, because the next one may have less than half of its \
+         data.\n         Delete that file once you know that no keys were lost by mistake.\n",
+        kept.display()
+    ));
+}
+
 /// Removes a partial file, unless another backup has taken it over. Returns whether it was removed.
 fn remove_part(part: &Path) -> bool {
     backup::lock_idle_part(part).is_some_and(|_lock| std::fs::remove_file(part).is_ok())
@@ -306,6 +342,9 @@ async fn back_up_to_file(
                 output::to_stderr(&format!(
                     "note: the existing backup may belong to another cluster, so it was kept as {kept}\n"
                 ));
+            }
+            if let Some(kept) = &summary.kept {
+                report_kept("backup", kept);
             }
             if !summary.moment.policy.is_empty()
                 && crate::auth::caller(client.connection())
@@ -420,7 +459,7 @@ fn cat(existing: &ExistingBackup, prefix: &[u8], space: Space) -> Result<Exit, F
                         }
                         None => item.expires_unix_ms,
                     };
-                    json_line(&mut lines, &item).map_err(Failure::Local)?;
+                    json_line(&mut lines, &item, space == Space::Etcd).map_err(Failure::Local)?;
                 }
                 _ => {}
             }
@@ -498,13 +537,7 @@ impl Backup {
         if let Some(keep) = self.keep {
             // Always keep the new backup, even if the clock was set back.
             existing.retain(|other| *other != path && supersedes(&summary, other, secret.as_deref()));
-            for old in existing.iter().rev().skip(usize::from(keep) - 1) {
-                if let Err(error) = std::fs::remove_file(old)
-                    && error.kind() != ErrorKind::NotFound
-                {
-                    return Err(file_failure(old, &error.into()));
-                }
-            }
+            rotate(&existing, usize::from(keep) - 1, &summary, secret.as_deref())?;
         }
         show("backed up", &path, &summary, format)
     }

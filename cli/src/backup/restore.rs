@@ -72,6 +72,10 @@ async fn abandon(client: &Client, format: Format) -> Result<Exit, Failure> {
 pub fn check_failure(error: mareedb_client::Error, backup: &backup::Inspected) -> Failure {
     use ErrorCode::{KeyTooLarge, QuotaExceeded, ValueTooLarge};
     match error.into() {
+        Failure::Api(error) if error.message.starts_with("the disks") => {
+            let remedy = format!("Nothing was changed. {}", error.remedy);
+            Failure::Api(error.with_remedy(remedy))
+        }
         Failure::Api(error) if matches!(error.code, KeyTooLarge | ValueTooLarge | QuotaExceeded) => {
             let etcd_quota = backup.required_etcd_quota().map(|bytes| ("etcd.quota_bytes", bytes));
             let settings = backup.required_settings().into_iter().chain(etcd_quota);

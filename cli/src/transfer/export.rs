@@ -1,6 +1,6 @@
 //! The `export` command, which writes the keys at a single revision. An output file appears only once it is complete.
 
-use super::file::{csv, json};
+use super::file::{self, csv, json};
 use super::{FileFormat, client_for_keys};
 use crate::failure::{Exit, Failure};
 use crate::kv::bytes_of;
@@ -10,12 +10,13 @@ use crate::progress::Progress;
 use crate::streams::{Destination, local, write_to};
 use clap::Args;
 use mareedb_api::{ErrorCode, v1};
+use mareedb_client::backup::{Counts, Series, Size, keep_before_shrink};
 use mareedb_client::{Connection, Repeat};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::{BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 
@@ -46,46 +47,68 @@ enum Sink {
     Stream(File),
 }
 
-/// Returns whether a file contains exported keys. Any other content is an error, so that unrelated data is never
-/// overwritten.
-fn has_exported_keys(path: &Path) -> Result<bool, Failure> {
+/// Fails if a file has any other content than an export, so that unrelated data is never overwritten.
+fn check_is_export(path: &Path) -> Result<(), Failure> {
+    /// The columns that the CSV exports of all releases have.
+    const COLUMNS: &str = "key,value,encoding,modified,version,expires";
     let mut start = Vec::new();
-    match File::open(path).and_then(|file| file.take(2 * csv::HEADER.len() as u64).read_to_end(&mut start)) {
+    match File::open(path).and_then(|file| file.take(csv::HEADER.len() as u64).read_to_end(&mut start)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(Failure::file(path, &error)),
         _ => {}
     }
     let start = String::from_utf8_lossy(&start);
-    let strip_bom = |text| str::trim_matches(text, ['\u{feff}', '\r', '\n']);
-    match strip_bom(&start).strip_prefix(strip_bom(csv::HEADER)) {
-        Some(rows) => Ok(!rows.is_empty()),
-        None if start.is_empty() || start.starts_with(r#"{"key":""#) => Ok(!start.is_empty()),
-        None => {
-            let kind = if start.starts_with("MAREEBAK") { "a backup" } else { "not an export" };
-            Err(Failure::Usage(format!("{} exists and is {kind}: remove it, or choose another name", path.display())))
-        }
+    let is_csv = start.trim_start_matches(['\u{feff}', '\r', '\n']).starts_with(COLUMNS);
+    if is_csv || start.is_empty() || start.starts_with(r#"{"key":""#) {
+        return Ok(());
     }
+    let kind = if start.starts_with("MAREEBAK") { "a backup" } else { "not an export" };
+    Err(Failure::Usage(format!("{} exists and is {kind}: remove it, or choose another name", path.display())))
+}
+
+/// Returns the size of an export, or `None` if it cannot be read.
+fn measure(path: &Path) -> Option<Size> {
+    let mut counts = Counts::default();
+    for entry in file::read(BufReader::new(File::open(path).ok()?), None, None).ok()? {
+        let entry = entry.ok()?;
+        let (keys, bytes) = match entry.is_etcd {
+            true => (&mut counts.etcd_keys, &mut counts.etcd_data_bytes),
+            false => (&mut counts.keys, &mut counts.data_bytes),
+        };
+        *keys += 1;
+        *bytes += (entry.key.len() + entry.value.len()) as u64;
+    }
+    Some(counts.into())
+}
+
+/// Moves a complete export to `target`. Returns the path of an earlier one that was kept because of a shrink.
+fn publish(part: NamedTempFile, target: &Path, counts: Counts) -> std::io::Result<Option<PathBuf>> {
+    part.as_file().sync_all()?;
+    let kept = keep_before_shrink(target, counts.into(), &Series { contains: &|it| it == target, measure: &measure })?;
+    part.persist(target)?;
+    File::open(target.parent().unwrap_or(target))?.sync_all()?;
+    Ok(kept)
 }
 
 impl Export {
     pub async fn run(self, connection: Connection) -> Result<Exit, Failure> {
         match Destination::resolve(&self.file)? {
             // Keep the default signal handling, because a write to a stream may block and there is nothing to clean up.
-            Destination::Stream(stream) => self.write(connection, Sink::Stream(stream), false).await,
+            Destination::Stream(stream) => self.write(connection, Sink::Stream(stream)).await,
             Destination::File(target) => {
-                let had_keys = has_exported_keys(&target)?;
+                check_is_export(&target)?;
                 let target = std::path::absolute(target).map_err(|error| Failure::file(&self.file, &error))?;
                 until_signal(async {
                     let part = NamedTempFile::new_in(target.parent().unwrap_or(&target));
                     let part = part.map_err(|error| Failure::file(&self.file, &error))?;
-                    self.write(connection, Sink::File { part, target }, had_keys).await
+                    self.write(connection, Sink::File { part, target }).await
                 })
                 .await
             }
         }
     }
 
-    /// Writes the export to `sink`. `had_keys` indicates whether the file being replaced contains any keys.
-    async fn write(&self, connection: Connection, mut sink: Sink, had_keys: bool) -> Result<Exit, Failure> {
+    /// Writes the export to `sink`.
+    async fn write(&self, connection: Connection, mut sink: Sink) -> Result<Exit, Failure> {
         let is_csv = self
             .format
             .map_or(self.file.extension().is_some_and(|it| it.eq_ignore_ascii_case("csv")), |it| it == FileFormat::Csv);
@@ -100,7 +123,7 @@ impl Export {
         };
         let (mut out, mut keys, mut too_long, mut progress) =
             (if is_csv { csv::HEADER.into() } else { Vec::new() }, 0, 0, Progress::new());
-        let (mut expiries, mut expired) = (None, 0);
+        let (mut expiries, mut expired, mut data_bytes) = (None, 0, 0);
         loop {
             let page = client.next_page(&mut request).await;
             let mut page = page.map_err(|error| failure(error, keys))?;
@@ -119,10 +142,11 @@ impl Export {
                     };
                     expired += u64::from(item.expires_unix_ms == ALREADY_EXPIRED);
                 }
+                data_bytes += (item.key.len() + item.value.len()) as u64;
                 if is_csv {
                     too_long += u64::from(!csv::write(&mut out, item).map_err(Failure::Local)?);
                 } else {
-                    json::write(&mut out, item).map_err(Failure::Local)?;
+                    json::write(&mut out, item, false).map_err(Failure::Local)?;
                 }
             }
             match &mut sink {
@@ -142,12 +166,10 @@ impl Export {
         }
         drop(progress);
         if let Sink::File { part, target } = sink {
-            let written = part.as_file().sync_all().and_then(|()| Ok(part.persist(&target)?));
-            let dir = target.parent().unwrap_or(&target);
-            written.and_then(|_| File::open(dir)?.sync_all()).map_err(|error| Failure::file(path, &error))?;
-        }
-        if had_keys && keys == 0 {
-            output::to_stderr("note: there are no keys, and the empty export replaced one that contained keys\n");
+            let counts = Counts { keys: keys as u64, data_bytes, ..Counts::default() };
+            if let Some(kept) = publish(part, &target, counts).map_err(|error| Failure::file(path, &error))? {
+                crate::backup::report_kept("export", &kept);
+            }
         }
         if expired > 0 {
             output::to_stderr(&format!(

@@ -2,7 +2,7 @@
 //! replaces a key space.
 
 use super::file::{self, Entries, Entry};
-use super::{FileFormat, PassOptions, Space, client_for_keys, etcd, replacement, snapshot};
+use super::{FileFormat, PassOptions, Space, capacity, client_for_keys, etcd, replacement, snapshot};
 use crate::failure::{Exit, Failure};
 use crate::kv::bytes_of;
 use crate::output::{self, Format, readable};
@@ -20,6 +20,7 @@ use mareedb_api::rest::Encoding;
 use mareedb_api::{ErrorCode, v1};
 use mareedb_client::{Client, Connection, compare};
 use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
+use mareedb_planted::planted;
 use std::cell::Cell;
 use std::collections::{HashSet, VecDeque};
 use std::ffi::OsString;
@@ -33,6 +34,9 @@ const BATCH_PUTS: usize = 128;
 const BATCH_BYTES: usize = 512 << 10;
 /// Maximum number of batches that are being written at a time.
 const BATCHES_MAX: usize = 4;
+/// The reason why a line of the etcd key space is rejected.
+const ETCD_LINE: &str = "this is an etcd key from backup cat --space etcd, and it must not become a native key. Write \
+    it with an etcd client, or restore the backup: see docs/backup.md";
 
 /// Import keys.
 #[derive(Args)]
@@ -61,7 +65,7 @@ pub struct Import {
     /// Accept an etcd database that has no checksum, such as the file member/snap/db of a stopped etcd.
     #[arg(long, requires = "space", conflicts_with = "etcd")]
     skip_hash_check: bool,
-    /// Validate the entire input without writing anything.
+    /// Validate the entire input and check that it fits, without writing anything.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -72,9 +76,13 @@ pub struct Import {
 
 /// Rejects entries that are invalid regardless of the cluster's settings.
 fn validate(entry: Entry) -> Result<Entry, (u64, String)> {
+    // RESTORE-10: as a native key, it would be hidden from etcd's clients and open to those of the other key space.
+    let is_etcd = entry.is_etcd;
+    planted!(KeySpaceOfLineIgnored => let is_etcd = false);
     let on_expiry_bytes =
         entry.on_expiry.as_ref().map_or(0, |put| put.key.len() + put.value.as_ref().map_or(0, Bytes::len));
     let reason = match entry.ttl_ms.or(remaining_ms(&entry).map(|remaining| remaining.max(TTL_MS_MIN))) {
+        _ if is_etcd => ETCD_LINE.into(),
         _ if entry.key.is_empty() => "the key is empty".into(),
         None if entry.on_expiry.is_some() => "on_expiry requires ttl_ms".into(),
         _ if entry.on_expiry.as_ref().is_some_and(|put| put.key.is_empty()) => "on_expiry.key is empty".into(),
@@ -374,6 +382,7 @@ impl Import {
                 return Ok(exit);
             }
             let load = etcd::load::Load::prepare(connection, self.load_options(), format).await?;
+            Box::pin(etcd::check_fit(&source, &load)).await?;
             return match self.follow.follow {
                 true => Box::pin(etcd::follow(&source, (&self.access, pass_options), &load, &self.follow)).await,
                 false => Box::pin(etcd::migrate(&source, &load)).await,
@@ -404,12 +413,12 @@ impl Import {
             output::to_stderr(&format!("note: {} is empty: it has no keys\n", name.display()));
         }
         let changed = |error| input_error(error, "The file changed during the import.");
+        let source = replacement::Source {
+            entries: &|| entries(&input, self.syntax()),
+            total: usize::try_from(total).expect("a usize has 64 bits"),
+            changed: &changed,
+        };
         if self.replace.replace {
-            let source = replacement::Source {
-                entries: &|| entries(&input, self.syntax()),
-                total: usize::try_from(total).expect("a usize has 64 bits"),
-                changed: &changed,
-            };
             let counts = Box::pin(replacement::run(connection, &source, self.replace, self.dry_run)).await?;
             let written = if self.dry_run { 0 } else { counts.keys };
             return self.report(total, Tally { written, expired: counts.expired, ..Tally::default() }, format);
@@ -425,6 +434,7 @@ impl Import {
                 result => result.map_err(Failure::rerunnable)?,
             }
         }
+        Box::pin(capacity::check(client, &source)).await?;
         let done = Tally { line: 1, ..Tally::default() };
         let mut writer = BatchWriter { client, total, done, progress: Progress::new() };
         if !self.dry_run

@@ -1,5 +1,6 @@
 //! The `export` and `import` commands, which transfer keys as JSON lines or CSV and import them from etcd.
 
+mod capacity;
 mod etcd;
 mod export;
 mod file;

@@ -31,6 +31,20 @@ pub struct Source<'a> {
     pub changed: &'a dyn Fn((u64, String)) -> Failure,
 }
 
+impl Source<'_> {
+    /// Returns the numbers of the entries whose key occurs again later, as one bit per entry.
+    pub fn superseded(&self) -> Result<Vec<u64>, Failure> {
+        superseded(self, REMEMBERED_KEYS).map_err(self.changed)
+    }
+
+    /// Returns the entries that are not in a result of [`Source::superseded`].
+    pub fn without<'a>(&'a self, superseded: &'a [u64]) -> Result<Entries<'a>, Failure> {
+        let numbered = (0..self.total).zip((self.entries)().map_err(self.changed)?);
+        let last = numbered.filter(|(number, _)| superseded[number / 64] & (1 << (number % 64)) == 0);
+        Ok(Box::new(last.map(|(_, entry)| entry)))
+    }
+}
+
 /// The keys of a replacement.
 #[derive(Default)]
 pub struct Counts {
@@ -79,17 +93,14 @@ fn temporary_failure(error: FileError) -> Failure {
 
 /// Writes the last entry of each key to a temporary backup.
 fn write_backup(source: &Source<'_>) -> Result<(Input, Counts), Failure> {
-    let (superseded, now_ms) = (superseded(source, REMEMBERED_KEYS).map_err(source.changed)?, crate::now_ms());
+    let (superseded, now_ms) = (source.superseded()?, crate::now_ms());
     // A comparison with the revision of an old key must fail, and no cluster issues the last one of a millisecond.
     let revision = time::last_revision_at(now_ms);
     let moment = v1::BackupMoment { id: vec![0; 16].into(), revision, taken_unix_ms: now_ms, ..Default::default() };
     let mut writer = Writer::new(temporary_file()?, &moment, None).map_err(temporary_failure)?;
     let (mut page, mut bytes, mut counts) = (v1::BackupPage::default(), 0, Counts::default());
-    for (number, entry) in (0..source.total).zip((source.entries)().map_err(source.changed)?) {
+    for entry in source.without(&superseded)? {
         let entry = entry.map_err(source.changed)?;
-        if superseded[number / 64] & (1 << (number % 64)) != 0 {
-            continue;
-        }
         let Some(record) = to_record(&entry, revision) else {
             counts.expired += 1;
             continue;

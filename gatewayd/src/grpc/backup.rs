@@ -42,4 +42,9 @@ impl Backups for Handlers {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
         self.measure(&operation::RESTORE, self.services.backups.abandon_restore(&caller, request)).await
     }
+
+    async fn check_import(&self, request: Request<v1::CheckImportRequest>) -> GrpcResult<v1::CheckImportResponse> {
+        let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
+        self.measure(&operation::CHECK_IMPORT, self.services.backups.check_import(&caller, request)).await
+    }
 }

@@ -106,6 +106,7 @@ pub(crate) fn routes(
     let txn = limited!(handlers, decoding::REQUEST_LIMIT, Kv::txn);
     let read_backup = limited!(handlers, decoding::BACKUP_LIMIT, Backups::read);
     let restore = limited!(handlers, decoding::BACKUP_LIMIT, Backups::restore);
+    let check_import = limited!(handlers, decoding::REQUEST_LIMIT, Backups::check_import);
     let change_users = limited!(handlers, decoding::POLICY_LIMIT, Auth::change);
     let set_guard = limited!(handlers, decoding::REQUEST_LIMIT, Cluster::set_guard);
     let move_partition = limited!(handlers, decoding::REQUEST_LIMIT, Partitioning::r#move);
@@ -119,6 +120,7 @@ pub(crate) fn routes(
         .route("/mareedb.v1.Kv/Txn", txn)
         .route("/mareedb.v1.Backups/Read", read_backup)
         .route("/mareedb.v1.Backups/Restore", restore)
+        .route("/mareedb.v1.Backups/CheckImport", check_import)
         .route("/mareedb.v1.Auth/Change", change_users)
         .route("/mareedb.v1.Cluster/SetGuard", set_guard)
         .route("/mareedb.v1.Partitioning/Move", move_partition)

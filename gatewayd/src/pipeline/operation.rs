@@ -33,6 +33,10 @@ const OPERATOR: Rule = Rule::Needs("operator", Requirement::Privilege(Power::Ope
 /// Repair commands use the local policy, because the cluster may have no quorum.
 const REPAIR: Rule = Rule::Needs("operator", Requirement::Privilege(Power::Operator), ReadConsistency::Local);
 const BACKUP: Rule = Rule::Needs("backup", Requirement::Privilege(Power::Backup), ReadConsistency::Linearizable);
+/// The service checks for write permission or the backup privilege, depending on the kind of import.
+const IMPORT: Rule = Rule::Needs("import", Requirement::AnyPermission, ReadConsistency::Linearizable);
+/// A change is checked again, as a transaction.
+const HISTORY: Rule = Rule::Needs("retention", Requirement::Retention, ReadConsistency::Linearizable);
 /// Only an admin may change users (SEC-10).
 const ADMIN: Rule = Rule::Needs("admin", Requirement::Privilege(Power::Admin), ReadConsistency::Linearizable);
 
@@ -58,7 +62,7 @@ operations! {
     "Kv/Range" | "Kv/Count" | "Kv/Versions" => RANGE = read(KEYS).measured("range").shed(BySlots);
     "Kv/DeleteRange" => DELETE_RANGE = write(KEYS).measured("delete").shed(BySlots);
     "Kv/Watch" => WATCH = watch(KEYS).measured("watch");
-    "Kv/Retention" => RETENTION = write(KEYS).measured("retention");
+    "Kv/Retention" => RETENTION = write(HISTORY).measured("retention");
 
     // Leases and locks are never shed here, because clients would lose their locks.
     "Leases/Grant" => GRANT = write(KEYS).measured("grant");
@@ -94,6 +98,7 @@ operations! {
     "Backups/Begin" => BEGIN_BACKUP = write(BACKUP).measured("backup");
     "Backups/Read" => READ_BACKUP = read(BACKUP).measured("backup");
     "Backups/Restore" | "Backups/AbandonRestore" => RESTORE = write(BACKUP).measured("restore");
+    "Backups/CheckImport" => CHECK_IMPORT = write(IMPORT).measured("check_import");
 
     "Auth/Get" | "Auth/Acts" => READ_USERS = status(ADMIN);
     "Auth/Change" => CHANGE_USERS = write(ADMIN);

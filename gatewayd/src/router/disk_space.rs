@@ -8,6 +8,9 @@ use crate::daemons::StatusPages;
 use crate::peer::frame::RejectedPut;
 use crate::view::quorum_size;
 use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_config::bounds::{
+    DISK_RESERVE_BYTES, DISK_RESERVE_FACTOR, DISK_RESERVE_STORED_MIN, DISK_RESERVE_TABLES_MAX,
+};
 use mareedb_ipc::wire::ETCD_GROUP;
 use mareedb_ipc::wire::stable::command::{Op, Txn};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, Step};
@@ -70,6 +73,26 @@ impl Space {
     /// Returns the free space that puts may still use, or `None` if it is unknown.
     pub(crate) fn available_for_puts(&self) -> Option<u64> {
         (self.free > 0).then(|| self.free.saturating_sub(self.put_reserve))
+    }
+
+    /// Returns the most space that is left once `bytes` have passed through a log that retains `retained_bytes`.
+    pub(crate) fn after_logging(self, bytes: u64, retained_bytes: u64) -> Space {
+        let growth = bytes.min(retained_bytes).saturating_sub(self.used);
+        Space { free: self.free.saturating_sub(growth).max(self.free.min(1)), ..self }
+    }
+
+    /// Returns the least space that is missing for `bytes` of new keys and values and for the reserve that they cause,
+    /// once `freed_bytes` are deleted. `table_bytes` of them are stored in tables. Returns `None` if they may fit.
+    pub(crate) fn shortfall(&self, bytes: u64, table_bytes: u64, freed_bytes: u64) -> Option<u64> {
+        // The reserve for the present data may go with it.
+        let before = if freed_bytes > 0 { 0 } else { self.put_reserve };
+        let for_tables = before.max(DISK_RESERVE_BYTES).saturating_add(table_bytes);
+        let after = for_tables
+            .min(DISK_RESERVE_BYTES + DISK_RESERVE_TABLES_MAX)
+            .min(bytes.saturating_mul(DISK_RESERVE_FACTOR).saturating_add(before));
+        let reserve = if before == 0 && bytes < DISK_RESERVE_STORED_MIN { 0 } else { after.max(before) };
+        let missing = bytes.saturating_add(reserve).saturating_sub(self.free.saturating_add(freed_bytes));
+        (self.free > 0 && missing > 0).then_some(missing)
     }
 
     fn is_low(&self, kind: WriteKind) -> bool {
@@ -185,16 +208,21 @@ impl Router {
         (leases, Some(bytes / leases))
     }
 
+    /// Returns the space of a member, or `None` if it is offline or has not reported it.
+    pub(crate) fn space_of(&self, view: &ClusterView, member: &MemberView) -> Option<Space> {
+        let local = self.disk_space.local();
+        if Some(member.id) == view.me.id {
+            return Some(local);
+        }
+        self.disk_space.reports.read().get(&member.name).filter(|_| member.online).map(|it| it.estimate(local))
+    }
+
     /// The names of the online members that have too little free space for this kind of write.
     pub(crate) fn low_disks(&self, kind: WriteKind) -> Vec<String> {
         let Some(view) = self.view() else {
             return Vec::new();
         };
-        let (local, reports) = (self.disk_space.local(), self.disk_space.reports.read());
-        let low = view.members.iter().filter(|member| match Some(member.id) == view.me.id {
-            true => local.is_low(kind),
-            false => member.online && reports.get(&member.name).is_some_and(|it| it.estimate(local).is_low(kind)),
-        });
+        let low = view.members.iter().filter(|member| self.space_of(&view, member).is_some_and(|it| it.is_low(kind)));
         low.map(|member| member.name.clone()).collect()
     }
 
@@ -262,6 +290,26 @@ mod tests {
             space.report("node2", &stats, |_| true);
             assert_eq!(space.is_any_low(), is_low);
         }
+    }
+
+    #[test]
+    fn new_data_needs_space_for_itself_and_for_its_reserve() {
+        for ([free, put_reserve], [bytes, table_bytes, freed], expected) in [
+            ([0, 0], [500, 0, 0], None),
+            ([3, 0], [3, 3, 0], None),
+            ([40, 0], [10, 0, 0], Some(10)),
+            ([200, 0], [104, 0, 0], None),
+            ([200, 0], [104, 104, 0], Some(104)),
+            ([200, 150], [30, 30, 0], Some(10)),
+            ([200, 150], [300, 0, 196], None),
+            ([9_000, 0], [8_000, 8_000, 0], Some(632)),
+        ] {
+            let space = Space { free: free << 20, put_reserve: put_reserve << 20, ..Space::default() };
+            let missing = space.shortfall(bytes << 20, table_bytes << 20, freed << 20);
+            assert_eq!(missing.map(|it| it >> 20), expected, "{space:?}, {bytes} MiB");
+        }
+        let free_after = |free, used| Space { free, used, ..Space::default() }.after_logging(500, 32).free;
+        assert_eq!([free_after(100, 10), free_after(100, 40), free_after(5, 0), free_after(0, 0)], [78, 100, 1, 0]);
     }
 
     #[test]

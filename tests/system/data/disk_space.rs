@@ -1,6 +1,6 @@
 //! Tests that disk usage tracks the amount of live data.
 
-use super::{client_at, cluster, run_ok};
+use super::{cli, client_at, cluster, run_ok};
 use crate::etcd::{EtcdClient, serving_etcd};
 use crate::support::{TestCluster, healthy, poll_until, test_cluster};
 use mareedb_api::etcd as pb;
@@ -108,6 +108,34 @@ async fn a_node_that_has_filled_its_disk_accepts_deletes_and_then_puts_again() {
     assert_eq!(db.count(prefix("")).await, Ok(0));
     poll_until(async || db.put("first", "").await.map_err(|error| error.to_string())).await;
     fill(&db, "new/", 24).await.unwrap();
+}
+
+/// RESTORE-11
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_that_the_disk_cannot_hold_changes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some((disk, testbed)) = node_on_small_disk(dir.path(), u64::MAX / 2, true).await else { return };
+    let (node, db) = (&testbed.cluster.nodes[0], client_at(&testbed, 0));
+    let (source, _) = (serving_etcd(test_cluster(1, "")).await, db.put("own", "").await.unwrap());
+    let source = source.cluster.nodes[0].etcd();
+    for number in 0..16 {
+        EtcdClient::new(source).put(&number.to_string(), &"v".repeat(500_000)).await.unwrap();
+    }
+    // The data would fit, but not with its reserve.
+    disk.fill(24 * MIB).unwrap();
+    let source = source.to_string();
+    let import =
+        |options: &str| cli(node, &Vec::from_iter(["import", "--etcd", &source].into_iter().chain(options.split(' '))));
+    poll_until(async || Some(import("--dry-run")).filter(|(code, _)| *code == 1).ok_or("it fits".to_owned())).await;
+    for options in ["--space native", "--space native --replace --yes", "--space etcd", "--space etcd --dry-run"] {
+        let (code, text) = import(options);
+        assert!(
+            code == 1 && text.contains("node1 lacks at least") && !text.contains("incomplete"),
+            "{options}: {text}"
+        );
+    }
+    assert_eq!(db.count(prefix("")).await, Ok(1));
+    assert_eq!(import("--prefix 2").0, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,6 +8,7 @@ mod history;
 mod large_reads;
 mod locks;
 mod programs;
+mod shrinks;
 mod slots;
 mod slow_watchers;
 mod transfer;

@@ -199,6 +199,51 @@ async fn permissions_cover_ranges_leases_and_watches_and_are_removed_with_their_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn access_12_only_an_operator_changes_the_retention() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("audit.jsonl");
+    let testbed = healthy(test_cluster(1, &format!("[audit]\nfile = '{}'\n", log.display()))).await;
+    let node = &testbed.cluster.nodes[0];
+    let [shop, ops] = [("shop", "--write shop/"), ("ops", "--power operator")].map(|it| add_user(node, it.0, it.1));
+    run_as_root(node, "auth close");
+    let cli = |secret: &str, line: &str| run(command(node, line).env("MAREEDB_TOKEN", secret), "");
+    for (secret, is_allowed) in [(&shop, false), (&ops, true)] {
+        let bearer = format!("Bearer {secret}");
+        for (method, query) in [(Method::PUT, "&history_ms=60000"), (Method::DELETE, "")] {
+            let (path, mut http) = (format!("/v1/retention?prefix=shop/{query}"), node.client());
+            let response =
+                http.request(method, &path, &[("authorization", &bearer)], "".into(), TIMEOUT).await.unwrap();
+            assert_eq!(response.status, if is_allowed { 200 } else { 403 }, "ACCESS-12");
+        }
+        let (_, text) = cli(secret, "retention shop/ 1d");
+        assert!(text.contains(if is_allowed { "'shop/'" } else { "--power operator" }), "{text}");
+    }
+    assert!(run_as_root(node, "retention other/ 1d").contains("'other/'"));
+    let (_, text) = cli(&shop, "retention");
+    assert!(text.contains("'shop/'") && !text.contains("'other/'"), "{text}");
+    super::audit::await_line(&log, &[("event", "act"), ("user", "ops"), ("what", "'shop/'"), ("outcome", "OK")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_user_who_checks_an_import_learns_only_the_boundaries_among_its_keys() {
+    let testbed = healthy(test_cluster(1, "")).await;
+    let node = &testbed.cluster.nodes[0];
+    let shop = client(node, Security::new(&token(&add_user(node, "shop", "--write shop/"))).unwrap());
+    run_as_root(node, "partition split secret shop/m");
+    run_as_root(node, "auth close");
+    let check = async |additions: &[v1::Addition], replace| {
+        let request = v1::CheckImportRequest { additions: additions.to_vec(), replace, timeout_ms: 0 };
+        let call = async |channel, _| Connection::backups(channel).check_import(request.clone()).await;
+        shop.connection().call(Repeat::Read, call).await.map(|response| response.into_inner().starts)
+    };
+    assert_eq!(check(&[], false).await.unwrap(), ["shop/", "shop/m"]);
+    for (start, etcd, replace) in [("secret", false, false), ("shop/", true, false), ("shop/", false, true)] {
+        let addition = v1::Addition { start: start.into(), etcd, ..Default::default() };
+        assert_eq!(error_code(check(&[addition], replace).await), DENIED);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn access_2_restarted_node_does_not_accept_writes_with_stale_permissions() {
     let (mut testbed, ca, superuser) = three_nodes_with_auth().await;
     let nodes = &mut testbed.cluster.nodes;

@@ -10,7 +10,7 @@ use crate::streams::{Input, local};
 use crate::table::size;
 use crate::transfer::snapshot::{Error, Snapshot, records};
 use mareedb_client::Connection;
-use mareedb_client::backup::{Counts, EtcdImport, ImportOptions};
+use mareedb_client::backup::{Counts, EtcdImport};
 use mareedb_config::bounds::ETCD_TTL_MS_MAX;
 use std::fs::{File, TryLockError};
 use std::path::Path;
@@ -27,8 +27,8 @@ const STEP_KEYS: u64 = 1_024;
 fn rejected(name: &Path, error: &Error) -> Failure {
     let remedy = match error {
         Error::NotSnapshot => {
-            "Specify a file from etcdctl snapshot save, and decompress it if necessary. For a backup of Maree-DB, use \
-             maree-db-cli restore."
+            "--space etcd needs a file from etcdctl snapshot save; decompress it if necessary. For a backup of \
+             Maree-DB, use maree-db-cli restore. For the output of export or backup cat, see docs/backup.md."
         }
         Error::NoChecksum => {
             "Copy the file again. If it is the file member/snap/db of a stopped etcd, add --skip-hash-check."
@@ -107,15 +107,6 @@ impl<'a> Validated<'a> {
         }
         Ok(())
     }
-
-    /// Checks the limits and the quota, so that `--replace` deletes nothing for a file that the cluster would reject.
-    async fn check_limits(&self, load: &Load, revision: u64) -> Result<(), Failure> {
-        let mut options = ImportOptions::default();
-        (options.dry_run, options.replace) = (true, load.options.replace.replace);
-        let mut dry_run = load.client.import_etcd_with(revision, options).await.map_err(Failure::rerunnable)?;
-        self.add_to(&mut dry_run, "checking the limits").await?;
-        dry_run.finish(revision).await.map(drop).map_err(Failure::rerunnable)
-    }
 }
 
 /// Runs `import FILE --space etcd`.
@@ -131,9 +122,8 @@ pub async fn import_file(
     output::to_stderr(&format!("read {} at revision {}\n", input.name.display(), file.snapshot.revision));
     let (load, revision) =
         (Load::prepare(connection, options, format).await?, file.snapshot.revision + SKIPPED_REVISIONS);
-    if !load.options.is_dry_run {
-        Box::pin(file.check_limits(&load, revision)).await?;
-    }
+    let check = async |import: &mut EtcdImport<'_>| file.add_to(import, "checking the limits").await;
+    Box::pin(load.check(revision, check)).await?;
     let fill = async |import: &mut EtcdImport<'_>| {
         file.add_to(import, if load.options.is_dry_run { "checking the limits" } else { "importing" }).await?;
         // No key has changed at that revision, so a watch can start there.

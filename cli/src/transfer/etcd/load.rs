@@ -86,6 +86,24 @@ impl Load {
         accounts.print(self.client.connection()).await;
     }
 
+    /// Checks what `fill` adds against the limits, the quota and the disks, unless the import itself is a dry run.
+    ///
+    /// RESTORE-11: an import that the cluster would reject must not start, and `--replace` must delete nothing for it.
+    pub(super) async fn check(
+        &self,
+        revision: u64,
+        fill: impl AsyncFnOnce(&mut EtcdImport<'_>) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        if self.options.is_dry_run {
+            return Ok(());
+        }
+        let mut options = ImportOptions::default();
+        (options.dry_run, options.replace) = (true, self.options.replace.replace);
+        let mut dry_run = self.client.import_etcd_with(revision, options).await.map_err(Failure::rerunnable)?;
+        fill(&mut dry_run).await?;
+        dry_run.finish(revision).await.map(drop).map_err(Failure::rerunnable)
+    }
+
     /// Starts the import at `revision`, lets `fill` add the records, completes it, and prints a summary.
     pub(super) async fn run(
         &self,

@@ -19,12 +19,24 @@ async fn copy(source: &Source, scan: &mut Scan<'_>, import: &mut EtcdImport<'_>)
         }
         progress.show(&format!("copying: {} of {} leases", import.counts().etcd_leases, ids.len()));
     }
-    while let Some(page) = scan.next_page().await.map_err(explain)? {
+    drop(progress);
+    copy_keys(source, scan, import, "copying").await
+}
+
+/// Adds the keys of a scan. `activity` describes that in the progress line.
+async fn copy_keys(
+    source: &Source,
+    scan: &mut Scan<'_>,
+    import: &mut EtcdImport<'_>,
+    activity: &str,
+) -> Result<(), Failure> {
+    let mut progress = Progress::new();
+    while let Some(page) = scan.next_page().await.map_err(|status| source.explain(&status))? {
         for pair in page {
             import.add(key_record(pair)).await.map_err(Failure::rerunnable)?;
         }
         let Counts { etcd_keys, etcd_data_bytes, .. } = import.counts();
-        progress.show(&format!("copying: {etcd_keys} of {} keys, {}", scan.total, size(etcd_data_bytes)));
+        progress.show(&format!("{activity}: {etcd_keys} of {} keys, {}", scan.total, size(etcd_data_bytes)));
     }
     Ok(())
 }
@@ -40,6 +52,17 @@ async fn final_revision(source: &Source, copied: i64) -> Result<i64, Failure> {
     );
     let remedy = "Those writes would be lost. Stop all clients of etcd and run the command again, or add --follow.";
     Err(source.failure(&reason, remedy))
+}
+
+/// Reads all keys once, to check that the cluster accepts them before the import changes anything.
+pub async fn check_fit(source: &Source, load: &Load) -> Result<(), Failure> {
+    let explain = |status| source.explain(&status);
+    let mut scan = source.scan(&Bytes::new()).await.map_err(explain)?;
+    let revision = scan.revision().cast_unsigned();
+    // Only the sizes matter, and the latest revision cannot be compacted meanwhile.
+    scan.advance_to(0);
+    let fill = async |import: &mut EtcdImport<'_>| copy_keys(source, &mut scan, import, "checking the limits").await;
+    load.check(revision, fill).await
 }
 
 /// Runs `import --etcd URL --space etcd`. A dry run accepts a source that is still in use.

@@ -17,7 +17,7 @@ pub use fence::{FenceKeeper, PassOptions};
 pub(super) use follow::{FollowOptions, follow, settle_earlier};
 pub(super) use from_file::import_file;
 pub use load::warn_if_disabled;
-pub(super) use migrate::migrate;
+pub(super) use migrate::{check_fit, migrate};
 pub(super) use source::Source;
 
 use crate::failure::Failure;
@@ -48,7 +48,7 @@ pub(super) async fn copy(source: &Source, prefix: &Bytes, out: &mut impl Write) 
                     *unknown.insert(crate::now_ms() + remaining_ms.min(TTL_MS_MAX))
                 }
             };
-            super::json_line(&mut lines, &v1::Item { key, value, expires_unix_ms, ..v1::Item::default() })
+            super::json_line(&mut lines, &v1::Item { key, value, expires_unix_ms, ..v1::Item::default() }, false)
                 .map_err(Failure::Local)?;
         }
         out.write_all(&lines).map_err(|error| {

@@ -1,14 +1,15 @@
 //! CSV for spreadsheets. A cell that a spreadsheet would interpret as a number, date or formula is escaped with a
 //! leading apostrophe, which an import removes.
 
-use super::{Entries, Entry, encoding_of};
-use mareedb_api::rest::Encoding;
+use super::{Entries, Entry, byte_strings, decode_on_expiry, encoding_of};
+use mareedb_api::rest::{self, Encoding};
 use mareedb_api::{time, v1};
 use std::collections::VecDeque;
 use std::io::BufRead;
 
 /// The header row. Excel needs the byte-order mark to read the file as UTF-8.
-pub const HEADER: &str = "\u{feff}key,value,encoding,modified,version,expires\r\n";
+pub const HEADER: &str =
+    "\u{feff}key,value,encoding,modified,version,expires,on_expiry,lease,create_revision,mod_revision,by\r\n";
 /// Maximum number of characters in a spreadsheet cell.
 const CELL_MAX: usize = 32_767;
 const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
@@ -43,19 +44,28 @@ fn unescape(cell: &str) -> &str {
 /// Appends the row for an item. Returns whether every field fits in a spreadsheet cell.
 pub fn write(out: &mut Vec<u8>, item: &v1::Item) -> Result<bool, String> {
     let failed = |error: &dyn std::fmt::Display| error.to_string();
-    let (encoding, name) = match hides_formula(&item.key) || hides_formula(&item.value) {
+    let (encoding, name) = match byte_strings(item).any(|text| hides_formula(text)) {
         true => (Encoding::Base64, "base64"),
         false => encoding_of(item),
     };
-    let cell = |bytes| encoding.write(bytes).map(escape).map_err(|error| failed(&error));
-    let expires = if item.expires_unix_ms == 0 { String::new() } else { time::show(item.expires_unix_ms) };
+    // This pattern has no `..`, so that a new field of an item cannot go without a column.
+    let rest::Item { key, value, create_revision, mod_revision, version, expires_unix_ms, lease, on_expiry, by } =
+        rest::Item::from_proto(item, encoding).map_err(|error| failed(&error))?;
+    let on_expiry = on_expiry.map(|put| serde_json::to_string(&put)).transpose().map_err(|error| failed(&error))?;
+    // A spreadsheet would round these numbers to 15 digits.
+    let id = |number: rest::Decimal| escape(number.0.to_string());
     let row = [
-        cell(&item.key)?,
-        cell(&item.value)?,
+        escape(key),
+        escape(value),
         name.into(),
-        time::show(time::of_revision(item.mod_revision)),
-        item.version.to_string(),
-        expires,
+        time::show(time::of_revision(mod_revision.0)),
+        version.to_string(),
+        expires_unix_ms.map(time::show).unwrap_or_default(),
+        on_expiry.unwrap_or_default(),
+        lease.map(id).unwrap_or_default(),
+        id(create_revision),
+        id(mod_revision),
+        escape(by),
     ];
     let mut writer = csv::WriterBuilder::new().terminator(csv::Terminator::CRLF).buffer_capacity(256).from_writer(out);
     writer.write_record(&row).map_err(|error| failed(&error))?;
@@ -70,6 +80,7 @@ struct Columns {
     encoding: Option<usize>,
     ttl_ms: Option<usize>,
     expires: Option<usize>,
+    on_expiry: Option<usize>,
     count: usize,
     /// Encoding for rows that do not specify one.
     default_encoding: Encoding,
@@ -170,25 +181,32 @@ impl Columns {
         // As in the API, 0 means no expiry.
         let expires = optional(self.expires).filter(|text| *text != "0");
         let expires = expires.map(|text| time::parse(text).map_err(|error| format!("expires: {error}")));
+        let on_expiry = optional(self.on_expiry).map(|text| match serde_json::from_str(text) {
+            Ok(put) => decode_on_expiry(&put, encoding),
+            Err(_) => Err(r#"invalid on_expiry: expected an object such as {"key": "a", "value": "1"}"#.into()),
+        });
         Ok(Entry {
             line,
+            is_etcd: false,
             key: bytes(self.key, "key")?,
             value: bytes(self.value, "value")?,
             ttl_ms: ttl_ms.transpose()?.filter(|ms| *ms != 0),
             expires_unix_ms: expires.transpose()?,
-            on_expiry: None,
+            on_expiry: on_expiry.transpose()?,
         })
     }
 }
 
 /// Describes a problem in the header that would cause rows to be misread, if there is one.
 fn header_problem(names: &csv::ByteRecord) -> Option<String> {
-    const KNOWN: [&str; 5] = ["key", "value", "encoding", "ttl_ms", "expires"];
+    const KNOWN: [&str; 6] = ["key", "value", "encoding", "ttl_ms", "expires", "on_expiry"];
     let names: Vec<String> = names.iter().map(|name| String::from_utf8_lossy(name).trim().to_lowercase()).collect();
     names.iter().enumerate().find_map(|(at, name)| match KNOWN.contains(&&**name) {
         true => names[..at].contains(name).then(|| format!("there are two columns named '{name}'")),
-        false => (name.starts_with("ttl") || name.starts_with("expir"))
-            .then(|| format!("unknown column '{name}': rename it to ttl_ms or expires")),
+        false => ["ttl", "expir", "on_expir"]
+            .iter()
+            .any(|start| name.starts_with(start))
+            .then(|| format!("unknown column '{name}': rename it to ttl_ms, expires or on_expiry")),
     })
 }
 
@@ -267,6 +285,7 @@ pub(super) fn read<'a>(mut input: impl BufRead + 'a, default_encoding: Encoding)
         encoding: find("encoding"),
         ttl_ms: find("ttl_ms"),
         expires: find("expires"),
+        on_expiry: find("on_expiry"),
         count: names.len(),
         default_encoding,
         is_padded: names.iter().skip(1).all(|name| name.starts_with(b" ")),
@@ -306,6 +325,34 @@ mod tests {
 
     fn pairs(file: &[u8]) -> Result<Vec<Row>, (u64, String)> {
         read(file, Encoding::Utf8)?.map(|entry| entry.map(|it| (it.line, it.key, it.value))).collect()
+    }
+
+    #[test]
+    fn every_field_of_an_item_has_a_column() {
+        let mut item = v1::Item {
+            key: "k".into(),
+            value: "v".into(),
+            create_revision: 471_226_908_703_457_281,
+            mod_revision: 471_226_908_703_719_424,
+            version: 2,
+            expires_unix_ms: 1_797_588_060_001,
+            lease: 471_226_908_703_457_280,
+            on_expiry: Some(v1::OnExpiry { key: "gone".into(), value: None }),
+            by: "anna".into(),
+        };
+        let mut row = Vec::new();
+        write(&mut row, &item).unwrap();
+        let expected = r#"k,v,utf8,2026-12-18T10:00:00.121Z,2,2026-12-18T10:01:00.001Z,"{""key"":""gone""}","#;
+        let ids = "'471226908703457280,'471226908703457281,'471226908703719424,anna\r\n";
+        assert_eq!(String::from_utf8(row).unwrap(), format!("{expected}{ids}"));
+        for value in [None, Some(&b""[..]), Some(b"a,\"b\"\n"), Some(b"a;=1"), Some(b"\xff")] {
+            item.on_expiry = Some(v1::OnExpiry { key: "007".into(), value: value.map(Into::into) });
+            let mut file = HEADER.as_bytes().to_vec();
+            write(&mut file, &item).unwrap();
+            assert!(!hides_formula(&file), "{value:?}");
+            let entry = super::super::read(&file[..], None, None).unwrap().next().unwrap().unwrap();
+            assert_eq!((&entry.on_expiry, entry.expires_unix_ms), (&item.on_expiry, Some(item.expires_unix_ms)));
+        }
     }
 
     #[test]
@@ -350,6 +397,8 @@ mod tests {
             (b"key,value\na,gr\xfcn\n", 2, "UTF-8"),
             (b"key,value\na,12\" pipe\nb,\"x\"\"", 3, "never closed"),
             (b"key,value,TTL\n", 1, "rename it to ttl_ms"),
+            (b"key,value,on_expiry_key\n", 1, "or on_expiry"),
+            (b"key,value,on_expiry\na,1,b\n", 2, "invalid on_expiry"),
             (b"key,value,value\n", 1, "two columns"),
             (b"key, value\na, \"1\"\n", 2, "unexpected space"),
             (b"key,value\r\na,1\r\n\r\n\r\nSection,\r\n", 5, "a title or a note"),

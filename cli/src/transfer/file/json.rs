@@ -1,6 +1,7 @@
 //! The JSON lines format. Each line holds one item as in the REST API, plus the encoding of its byte strings.
+//! The line of an etcd key also names its key space.
 
-use super::{Entries, Entry, encoding_of};
+use super::{Entries, Entry, decode_on_expiry, encoding_of};
 use mareedb_api::rest::{Decimal, Encoding, Item, OnExpiry};
 use mareedb_api::v1;
 use serde::de::IgnoredAny;
@@ -10,17 +11,27 @@ use std::io::BufRead;
 const MISSING_ENCODING: &str =
     "the line is an API item, which does not specify its encoding: use --encoding base64 or utf8";
 
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Space {
+    Native,
+    Etcd,
+}
+
 /// Appends the line for an item.
-pub fn write(out: &mut Vec<u8>, item: &v1::Item) -> Result<(), String> {
+pub fn write(out: &mut Vec<u8>, item: &v1::Item, is_etcd: bool) -> Result<(), String> {
     #[derive(Serialize)]
     struct Written {
         #[serde(flatten)]
         item: Item,
         encoding: &'static str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        space: Option<Space>,
     }
     let (encoding, name) = encoding_of(item);
     let item = Item::from_proto(item, encoding).map_err(|error| error.to_string())?;
-    serde_json::to_writer(&mut *out, &Written { item, encoding: name }).map_err(|error| error.to_string())?;
+    serde_json::to_writer(&mut *out, &Written { item, encoding: name, space: is_etcd.then_some(Space::Etcd) })
+        .map_err(|error| error.to_string())?;
     out.push(b'\n');
     Ok(())
 }
@@ -33,6 +44,7 @@ struct Line {
     key: String,
     value: String,
     encoding: Option<String>,
+    space: Option<Space>,
     ttl_ms: Option<Decimal>,
     expires_unix_ms: Option<Decimal>,
     on_expiry: Option<OnExpiry>,
@@ -64,14 +76,12 @@ fn entry(line: u64, text: &[u8], default_encoding: Option<Encoding>) -> Result<E
     let bytes = |text: &str, field: &str| {
         encoding.read(text).map_err(|_| format!("{field} is not base64; for text add \"encoding\": \"utf8\""))
     };
-    let on_expiry = read.on_expiry.map(|put| {
-        let value = put.value.map(|value| bytes(&value, "on_expiry.value")).transpose()?;
-        Ok::<_, String>(v1::OnExpiry { key: bytes(&put.key, "on_expiry.key")?, value })
-    });
+    let on_expiry = read.on_expiry.map(|put| decode_on_expiry(&put, encoding));
     // As in the API, 0 means unset.
     let given = |number: Option<Decimal>| number.map(|it| it.0).filter(|it| *it != 0);
     Ok(Entry {
         line,
+        is_etcd: read.space == Some(Space::Etcd),
         key: bytes(&read.key, "the key")?,
         value: bytes(&read.value, "the value")?,
         ttl_ms: given(read.ttl_ms),
@@ -107,7 +117,7 @@ mod tests {
     fn encoding_is_explicit_or_inferred() {
         let mut file = Vec::new();
         let binary = v1::Item { key: "k".into(), value: vec![0, 255].into(), by: "anna".into(), ..v1::Item::default() };
-        write(&mut file, &binary).unwrap();
+        write(&mut file, &binary, false).unwrap();
         file.extend(b"\r\n{\"key\":\"test\",\"value\":\"abcd\"}\r\n{\"key\":\"aw==\",\"value\":\"dg==\",\"mod_revision\":\"1\"}\n{\"key\":\"a\",\"value\":\"\",\"ttl\":5}");
         let read: Vec<_> = read(&file[..], None).map(|entry| entry.map(|it| (it.line, it.key, it.value))).collect();
         assert_eq!(read[..2], [Ok((1, binary.key, binary.value)), Ok((3, "test".into(), "abcd".into()))]);

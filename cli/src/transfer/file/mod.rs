@@ -5,7 +5,7 @@ pub mod csv;
 pub mod json;
 
 use bytes::Bytes;
-use mareedb_api::rest::Encoding;
+use mareedb_api::rest::{Encoding, OnExpiry};
 use mareedb_api::v1;
 use std::io::BufRead;
 
@@ -14,6 +14,8 @@ use std::io::BufRead;
 pub struct Entry {
     /// The line on which the entry starts.
     pub line: u64,
+    /// Whether the key belongs to the etcd key space.
+    pub is_etcd: bool,
     pub key: Bytes,
     pub value: Bytes,
     pub ttl_ms: Option<u64>,
@@ -24,13 +26,24 @@ pub struct Entry {
 /// An iterator over a file's entries. An error consists of a line number and a message.
 pub type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, (u64, String)>> + 'a>;
 
+/// Returns all byte strings of an item.
+fn byte_strings(item: &v1::Item) -> impl Iterator<Item = &Bytes> {
+    let on_expiry = item.on_expiry.iter().flat_map(|put| [&put.key].into_iter().chain(&put.value));
+    [&item.key, &item.value].into_iter().chain(on_expiry)
+}
+
+fn decode_on_expiry(put: &OnExpiry, encoding: Encoding) -> Result<v1::OnExpiry, String> {
+    let bytes = |text: &str, field| encoding.read(text).map_err(|_| format!("on_expiry.{field} is not base64"));
+    let value = put.value.as_deref().map(|value| bytes(value, "value")).transpose()?;
+    Ok(v1::OnExpiry { key: bytes(&put.key, "key")?, value })
+}
+
 /// Chooses UTF-8 if the entire item is editable text, and base64 otherwise.
 fn encoding_of(item: &v1::Item) -> (Encoding, &'static str) {
     let is_text = |bytes: &Bytes| {
         std::str::from_utf8(bytes).is_ok_and(|text| !text.chars().any(|it| it.is_control() && !"\n\t".contains(it)))
     };
-    let on_expiry = item.on_expiry.iter().flat_map(|put| [&put.key].into_iter().chain(&put.value));
-    match [&item.key, &item.value].into_iter().chain(on_expiry).all(is_text) {
+    match byte_strings(item).all(is_text) {
         true => (Encoding::Utf8, "utf8"),
         false => (Encoding::Base64, "base64"),
     }

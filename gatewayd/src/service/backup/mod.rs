@@ -1,5 +1,6 @@
 //! Backup and restore, including the conversion between public API messages and state machine records.
 
+mod capacity;
 mod etcd;
 mod layout;
 mod order;

@@ -111,6 +111,8 @@ pub enum LocalQueryKind {
     },
     /// Returns whether the group has ever had a key, a restore or a split. Since level 5.
     IsUsed,
+    /// The total size of the keys and values. It is never sent to another node.
+    DataBytes,
 }
 
 /// A position in the sequence of changes, which is ordered by revision and then by key.
@@ -376,6 +378,8 @@ pub enum LocalQueryResponse {
     IsUsed(bool),
     /// The response to [`LocalQueryKind::Expiring`].
     Expiries(Expiries),
+    /// The response to [`LocalQueryKind::DataBytes`].
+    DataBytes(u64),
 }
 
 /// The groups in which something can expire.

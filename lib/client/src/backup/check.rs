@@ -1,5 +1,6 @@
 //! Checks before a restore whether the cluster would accept a backup.
 
+use super::capacity::{Additions, count};
 use super::file::is_etcd;
 use super::upload::Upload;
 use super::{Counts, FileError, Reader, Users, open};
@@ -18,6 +19,8 @@ pub struct Inspected {
     moment: v1::BackupMoment,
     /// The records with the longest key, the longest value and the largest encoding, each with that length.
     largest: [Option<(usize, v1::BackupRecord)>; 3],
+    /// What the partitions and the etcd key space receive.
+    additions: Vec<v1::Addition>,
     replaces: bool,
 }
 
@@ -81,9 +84,15 @@ fn measure(
     let mut largest = [None, None, None];
     // The recorded sizes may include keys that a recent split had not swept yet.
     reader.moment.partitions.iter_mut().for_each(|it| it.data_bytes = 0);
+    let mut native = Additions::new(reader.moment.partitions.iter().map(|it| it.start.clone()));
+    let mut etcd = v1::Addition { etcd: true, ..Default::default() };
     while let Some(page) = reader.page()? {
         for record in &page.records {
             let Some(Record::Item(item) | Record::EtcdItem(item)) = &record.record else { continue };
+            match is_etcd(record) {
+                true => count(&mut etcd, &item.key, &item.value),
+                false => native.add(&item.key, &item.value, 0),
+            }
             let upto = reader.moment.partitions.partition_point(|it| it.start <= item.key);
             if let Some(partition) = reader.moment.partitions[..upto].last_mut().filter(|_| !is_etcd(record)) {
                 partition.data_bytes += (item.key.len() + item.value.len()) as u64;
@@ -97,11 +106,13 @@ fn measure(
         progress(&reader.moment, reader.counts());
     }
     let data_bytes = reader.counts().data_bytes;
-    Ok(Inspected { moment: v1::BackupMoment { data_bytes, ..reader.moment }, largest, replaces: false })
+    let additions = native.to_messages().into_iter().chain(reader.moment.etcd.map(|_| etcd)).collect();
+    Ok(Inspected { moment: v1::BackupMoment { data_bytes, ..reader.moment }, largest, additions, replaces: false })
 }
 
 impl Client {
-    /// Checks that a backup fits the cluster's limits and quota, without changing anything.
+    /// Checks that a backup fits the cluster's limits and quota, without changing anything. A replacement, which
+    /// deletes data first, must also fit onto the disks.
     ///
     /// Returns whether a restore would skip the backup's users because the cluster has its own.
     ///
@@ -121,6 +132,10 @@ impl Client {
             let target = if is_etcd(record) { Target::Etcd } else { Target::Native };
             upload(target).check(Bytes::new(), std::slice::from_ref(record)).await?;
         }
-        Ok(upload(Target::Native).check(policy, &[]).await?.keeps_own_users)
+        let keeps_own_users = upload(Target::Native).check(policy, &[]).await?.keeps_own_users;
+        if backup.replaces {
+            self.check_import(backup.additions.clone(), true).await?;
+        }
+        Ok(keeps_own_users)
     }
 }

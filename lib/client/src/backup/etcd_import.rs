@@ -1,6 +1,7 @@
 //! Loads the contents of another etcd into the etcd key space.
 
 use super::Counts;
+use super::capacity::count;
 use super::upload::Upload;
 use crate::{Client, Error, v1};
 use bytes::Bytes;
@@ -22,6 +23,7 @@ pub struct ImportOptions {
 
 /// An import in progress. The etcd key space serves no requests until it is finished, replaced or abandoned.
 pub struct EtcdImport<'a> {
+    client: &'a Client,
     upload: Upload<'a>,
     is_dry_run: bool,
     /// The records to send next.
@@ -29,6 +31,8 @@ pub struct EtcdImport<'a> {
     batch_bytes: usize,
     /// The longest key and value of a dry run so far.
     longest: (usize, usize),
+    /// What the keys of a dry run would add to the disks.
+    addition: v1::Addition,
     counts: Counts,
 }
 
@@ -55,11 +59,13 @@ impl Client {
             upload.begin(Bytes::new()).await?;
         }
         Ok(EtcdImport {
+            client: self,
             upload,
             is_dry_run,
             batch: Vec::new(),
             batch_bytes: 0,
             longest: (0, 0),
+            addition: v1::Addition { etcd: true, ..Default::default() },
             counts: Counts::default(),
         })
     }
@@ -86,6 +92,7 @@ impl EtcdImport<'_> {
     /// Lets the cluster check a record if its key or value is the longest so far.
     async fn check(&mut self, record: v1::BackupRecord) -> Result<(), Error> {
         let Some(v1::backup_record::Record::EtcdItem(item)) = &record.record else { return Ok(()) };
+        count(&mut self.addition, &item.key, &item.value);
         let longest = (self.longest.0.max(item.key.len()), self.longest.1.max(item.value.len()));
         if std::mem::replace(&mut self.longest, longest) != longest {
             self.upload.check(Bytes::new(), &[record]).await?;
@@ -121,7 +128,9 @@ impl EtcdImport<'_> {
         let etcd = self.upload.moment.etcd.get_or_insert_default();
         *etcd = v1::EtcdMoment { revision: revision.max(etcd.revision), data_bytes: self.counts.etcd_data_bytes };
         if self.is_dry_run {
-            return self.upload.check(Bytes::new(), &[]).await.map(|_| revision);
+            self.upload.check(Bytes::new(), &[]).await?;
+            // Even without `replace`, the import takes the place of an unfinished one.
+            return self.client.check_import(vec![self.addition], true).await.map(|_| revision);
         }
         self.flush().await?;
         self.upload.finish_after(last_keys).await

@@ -1,18 +1,22 @@
 //! Creates, verifies and restores backup files. A restore requires a new cluster, or replaces the data of one.
 
+mod capacity;
 mod check;
 mod etcd_import;
 mod etcd_mirror;
 mod file;
 mod lock;
 mod partitions;
+mod shrink;
 mod upload;
 
+pub use capacity::Additions;
 pub use check::{Inspected, inspect, inspect_replacement};
 pub use etcd_import::{EtcdImport, ImportOptions};
 pub use etcd_mirror::{EtcdMirror, MirrorState};
 pub use file::{Counts, FileError, Reader, Writer, is_partial};
 pub use lock::lock_idle_part;
+pub use shrink::{Series, Size, keep_before_shrink};
 
 use crate::{Client, Connection, Error, ErrorCode, Repeat, call, status_of, v1};
 use bytes::Bytes;
@@ -78,6 +82,8 @@ pub struct Summary {
     pub counts: Counts,
     /// Number of records that an earlier run had already transferred.
     pub resumed_at: u64,
+    /// The path to which a new backup has moved the previous one, because the data has shrunk drastically.
+    pub kept: Option<PathBuf>,
 }
 
 /// Returns the path of the temporary file that holds a backup until it is complete.
@@ -108,7 +114,7 @@ pub fn verify(
     while reader.page()?.is_some() {
         progress(&reader.moment, reader.counts());
     }
-    Ok(Summary { counts: reader.counts(), moment: reader.moment, resumed_at: 0 })
+    Ok(Summary { counts: reader.counts(), moment: reader.moment, resumed_at: 0, kept: None })
 }
 
 /// A backup that is being written.
@@ -146,13 +152,34 @@ pub fn kept_name(path: &Path) -> Option<PathBuf> {
     Some(name.into())
 }
 
-/// Describes the backup at `path`. Returns `None` if there is none or it is known to belong to `cluster`.
-fn other_backup(path: &Path, cluster: &str, secret: Option<&[u8]>) -> Option<String> {
-    let existing = match open(path, None) {
+/// Opens an earlier backup, which may date from before its job had an encryption key.
+fn open_earlier(path: &Path, secret: Option<&[u8]>) -> Result<Reader<BufReader<File>>, FileError> {
+    match open(path, None) {
         Err(FileError::NeedsKey) => open(path, secret),
         other => other,
+    }
+}
+
+/// Reads a backup of `cluster`, as far as it is intact, and returns its size. Returns `None` if the file belongs to
+/// another cluster or cannot be read.
+pub fn measure(path: &Path, cluster: &str, secret: Option<&[u8]>) -> Option<Size> {
+    let mut reader = match open_earlier(path, secret) {
+        Ok(reader) if reader.moment.cluster_id == cluster => reader,
+        Err(FileError::Foreign(_) | FileError::CutShort(_) | FileError::Damaged(..)) => return Some(Size::default()),
+        _ => return None,
     };
-    match existing {
+    loop {
+        match reader.page() {
+            Ok(Some(_)) => {}
+            Err(FileError::Io(_)) => return None,
+            Ok(None) | Err(_) => return Some(reader.counts().into()),
+        }
+    }
+}
+
+/// Describes the backup at `path`. Returns `None` if there is none or it is known to belong to `cluster`.
+fn other_backup(path: &Path, cluster: &str, secret: Option<&[u8]>) -> Option<String> {
+    match open_earlier(path, secret) {
         Ok(existing) if existing.moment.cluster_id != cluster => {
             Some(format!("of cluster {}", existing.moment.cluster_id))
         }
@@ -166,23 +193,37 @@ fn other_backup(path: &Path, cluster: &str, secret: Option<&[u8]>) -> Option<Str
 }
 
 /// Moves a complete backup to its final path. An existing backup of another cluster is always preserved, because this
-/// cluster may have been recreated by accident.
-fn publish(part: &File, path: &Path, cluster: &str, counts: Counts, secret: Option<&[u8]>) -> io::Result<()> {
-    let existing = other_backup(path, cluster, secret).zip(kept_name(path));
+/// cluster may have been recreated by accident. Returns the path of a backup that was kept because of a shrink.
+fn publish(
+    part: &File,
+    path: &Path,
+    cluster: &str,
+    counts: Counts,
+    secret: Option<&[u8]>,
+) -> io::Result<Option<PathBuf>> {
     // The lock does not stop other programs from removing the file, after which another backup can create a new one.
-    if !lock::is_at(part, &part_of(path))? {
-        let reason = "the partial file was removed or replaced during the backup, so no backup was created";
-        return Err(io::Error::new(io::ErrorKind::NotFound, reason));
-    }
-    if let Some((other, kept)) = existing {
+    let check_part = || match lock::is_at(part, &part_of(path))? {
+        true => Ok(()),
+        false => {
+            let reason = "the partial file was removed or replaced during the backup, so no backup was created";
+            Err(io::Error::new(io::ErrorKind::NotFound, reason))
+        }
+    };
+    check_part()?;
+    if let Some((other, kept)) = other_backup(path, cluster, secret).zip(kept_name(path)) {
         if counts.keys + counts.etcd_keys == 0 {
             let reason = format!("the file was not replaced: it is a backup {other}, and this cluster has no keys");
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, reason));
         }
         std::fs::rename(path, kept)?;
     }
+    let series = Series { contains: &|it| it == path, measure: &|it| measure(it, cluster, secret) };
+    let kept = keep_before_shrink(path, counts.into(), &series)?;
+    // Reading the previous backup may have taken long.
+    check_part()?;
     std::fs::rename(part_of(path), path)?;
-    File::open(std::path::absolute(path)?.parent().unwrap_or(path))?.sync_all()
+    File::open(std::path::absolute(path)?.parent().unwrap_or(path))?.sync_all()?;
+    Ok(kept)
 }
 
 impl Client {
@@ -213,7 +254,8 @@ impl Client {
     /// appears at `path` only once it is complete and durable.
     ///
     /// If `path` holds a backup of another cluster, or one encrypted with another key, that file is moved to its
-    /// [`kept_name`]. A backup of an empty cluster never replaces such a file.
+    /// [`kept_name`]. A backup of an empty cluster never replaces such a file. A backup of this cluster is
+    /// [kept](keep_before_shrink) if the data has shrunk drastically since, and [`Summary::kept`] then names it.
     ///
     /// # Errors
     /// Returns a [`BackupError`] if a request fails or the file cannot be written.
@@ -282,9 +324,13 @@ impl Client {
                 copied => copied?,
             };
             let (file, counts) = writer.finish()?;
-            file.sync_all()?;
-            publish(&file, path, &moment.cluster_id, counts, secret)?;
-            return Ok(Summary { moment, counts, resumed_at });
+            let (path, cluster, secret) = (path.to_owned(), moment.cluster_id.clone(), secret.map(<[u8]>::to_vec));
+            let published = tokio::task::spawn_blocking(move || {
+                file.sync_all()?;
+                publish(&file, &path, &cluster, counts, secret.as_deref())
+            });
+            let kept = published.await.map_err(io::Error::other)??;
+            return Ok(Summary { moment, counts, resumed_at, kept });
         }
     }
 
@@ -372,7 +418,7 @@ impl Client {
             etcd.finish().await?;
         }
         native.finish().await?;
-        Ok(Summary { counts: reader.counts(), moment: reader.moment, resumed_at })
+        Ok(Summary { counts: reader.counts(), moment: reader.moment, resumed_at, kept: None })
     }
 
     /// Returns what a restore or import that replaces a key space would delete.

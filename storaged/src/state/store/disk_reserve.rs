@@ -7,18 +7,15 @@ use super::Store;
 use crate::io::free_bytes;
 use crate::state::replica::compaction::Pressure;
 use crate::state::replica::compaction::cleanup::Cleanup;
+use mareedb_config::bounds::{
+    DISK_RESERVE_BYTES, DISK_RESERVE_FACTOR, DISK_RESERVE_STORED_MIN, DISK_RESERVE_TABLES_MAX,
+};
 use std::sync::atomic::Ordering;
 
 /// Space for a log segment, a flush, and the bytes that flushes leave free.
-const WORKING_BYTES: u64 = 48 << 20;
+const WORKING_BYTES: u64 = DISK_RESERVE_BYTES / 2;
 /// Space for a segment of each further log.
 const SEGMENT_BYTES: u64 = 16 << 20;
-/// Maximum space reserved for compactions. Larger trees are cleaned up in steps that need less.
-const COMPACTION_BYTES_MAX: u64 = 3 << 29;
-/// With less data than this nothing is reserved, because deleting it would not help.
-const STORED_BYTES_MIN: u64 = 4 << 20;
-/// The reserve is at most this multiple of the data, so that a very small disk remains usable.
-const STORED_FACTOR: u64 = 4;
 
 /// The free space thresholds below which writes are rejected.
 #[derive(Debug, Default)]
@@ -41,12 +38,12 @@ impl Store {
         }
         let unflushed = self.unflushed_bytes();
         let stored = self.data_bytes() + unflushed;
-        if stored < STORED_BYTES_MIN {
+        if stored < DISK_RESERVE_STORED_MIN {
             return Reserve::default();
         }
         let working = WORKING_BYTES + (self.logs() - 1) * SEGMENT_BYTES;
-        let puts = (2 * working + tables.min(COMPACTION_BYTES_MAX)).min(STORED_FACTOR * stored);
-        let deletes = (working + live_tables.min(COMPACTION_BYTES_MAX) / 2).min(puts / 2);
+        let puts = (2 * working + tables.min(DISK_RESERVE_TABLES_MAX)).min(DISK_RESERVE_FACTOR * stored);
+        let deletes = (working + live_tables.min(DISK_RESERVE_TABLES_MAX) / 2).min(puts / 2);
         Reserve { puts: puts + unflushed, deletes: if is_pending { deletes + unflushed } else { 0 } }
     }
 

@@ -110,6 +110,9 @@ impl Store {
             LocalQueryKind::PartitionLevelSince => {
                 Ok(LocalQueryResponse::PartitionLevelSince(Some(replica.with_state(|state| state.partition.since))))
             }
+            LocalQueryKind::DataBytes => {
+                Ok(LocalQueryResponse::DataBytes(replica.with_state(|state| state.data_bytes)))
+            }
             _ if view.state.is_restoring => Err(ReadError::Restoring.into()),
             LocalQueryKind::IsUsed => Ok(LocalQueryResponse::IsUsed(
                 replica.with_state(|state| state.extension.is_written || state.partition.has_abandoned_restore),

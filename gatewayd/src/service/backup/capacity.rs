@@ -22,7 +22,7 @@ const KEY_OVERHEAD_BYTES: u64 = 40;
 struct Load<'a> {
     group: &'a GroupView,
     total: v1::Addition,
-    /// The size of the keys and values that the import deletes first.
+    /// The space of the keys and the history that the import deletes first.
     freed_bytes: u64,
 }
 
@@ -70,7 +70,8 @@ impl BackupService {
         // Only an import that would not fit otherwise needs the size of what it replaces.
         if request.replace && self.check_disks(&view, &loads).is_err() {
             for load in loads.iter_mut().filter(|it| it.total.etcd == it.group.id.is_etcd()) {
-                load.freed_bytes = self.data_bytes(&view, load.group, deadline).await?;
+                let (live, on_disk) = self.sizes(&view, load.group, deadline).await?;
+                load.freed_bytes = live.max(on_disk);
             }
         }
         self.check_disks(&view, &loads)?;
@@ -81,17 +82,18 @@ impl BackupService {
         Ok(v1::CheckImportResponse { starts: starts.into_iter().collect() })
     }
 
-    /// Returns the size of a group's keys and values. Without a local replica, it is the one that the leader has last
-    /// reported.
-    async fn data_bytes(&self, view: &ClusterView, group: &GroupView, deadline: Instant) -> Result<u64, ApiError> {
+    /// Returns the size of a group's keys and values, and that of its files. Without a local replica, both are the size
+    /// that the leader has last reported.
+    async fn sizes(&self, view: &ClusterView, group: &GroupView, deadline: Instant) -> Result<(u64, u64), ApiError> {
         let Some(me) = view.me.id.filter(|_| group.is_local() && !self.router.lacks_data_of(group.id)) else {
-            return Ok(group.partition.as_ref().and_then(|it| it.bytes).unwrap_or(0));
+            let reported = group.partition.as_ref().and_then(|it| it.bytes).unwrap_or(0);
+            return Ok((reported, reported));
         };
         let (PartitionRef { group, range }, kind) = (PartitionRef::of(group), LocalQueryKind::DataBytes);
         let min_index = self.router.await_read_index(group, deadline).await?;
         let query = LocalQuery { group, epoch: range.epoch, min_index, kind };
         match self.router.query_node(me, query, false, deadline).await {
-            Ok(LocalQueryResponse::DataBytes(bytes)) => Ok(bytes),
+            Ok(LocalQueryResponse::DataBytes { live, on_disk }) => Ok((live, on_disk)),
             Ok(_) => Err(unexpected_response()),
             Err(error) => Err(ApiError::new(ErrorCode::NotReady, format!("the size of {group} is unknown: {error}"))),
         }
@@ -104,7 +106,7 @@ impl BackupService {
             return Ok(());
         }
         for Load { group, total, .. } in loads.iter().filter(|it| it.total.growth_bytes > 0 || it.total.bytes > quota) {
-            let used = self.data_bytes(view, group, deadline).await?;
+            let (used, _) = self.sizes(view, group, deadline).await?;
             // An import cannot overwrite more than there is.
             let needed = used.saturating_add(total.growth_bytes).max(total.bytes);
             if needed > quota.max(used) {
@@ -138,7 +140,7 @@ impl BackupService {
             space.shortfall(stored, tables, sum(|it| it.freed_bytes))
         };
         let short = BTreeMap::from_iter(view.members.iter().filter_map(|it| Some((it.id, lacks(it)?))));
-        for Load { group, .. } in loads {
+        for Load { group, .. } in loads.iter().filter(|it| it.total.bytes > 0) {
             let (fitting, quorum) = count_voters(view, group, |member| !short.contains_key(&member.id));
             let voters = group.replicas.iter().filter(|(.., is_voter)| *is_voter);
             let describe =

@@ -111,7 +111,7 @@ pub enum LocalQueryKind {
     },
     /// Returns whether the group has ever had a key, a restore or a split. Since level 5.
     IsUsed,
-    /// The total size of the keys and values. It is never sent to another node.
+    /// The total size of the keys and values, and that of the files. It is never sent to another node.
     DataBytes,
 }
 
@@ -379,7 +379,12 @@ pub enum LocalQueryResponse {
     /// The response to [`LocalQueryKind::Expiring`].
     Expiries(Expiries),
     /// The response to [`LocalQueryKind::DataBytes`].
-    DataBytes(u64),
+    DataBytes {
+        /// The size of the current keys and values, which the quota limits.
+        live: u64,
+        /// The size of the replica's files, which also hold its history.
+        on_disk: u64,
+    },
 }
 
 /// The groups in which something can expire.

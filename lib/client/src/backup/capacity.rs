@@ -46,7 +46,12 @@ impl Additions {
         Additions { ranges: self.ranges.iter().map(best).collect() }
     }
 
-    pub(super) fn to_messages(&self) -> Vec<v1::Addition> {
+    /// Returns the totals of all ranges, because a replacement also frees the space of those that it leaves empty.
+    pub(super) fn into_replacement(self) -> impl Iterator<Item = v1::Addition> {
+        self.ranges.into_iter().map(|(it, _)| it)
+    }
+
+    fn to_messages(&self) -> Vec<v1::Addition> {
         self.ranges.iter().filter(|(it, _)| it.bytes > 0).map(|(it, _)| it.clone()).collect()
     }
 }

@@ -106,7 +106,7 @@ fn measure(
         progress(&reader.moment, reader.counts());
     }
     let data_bytes = reader.counts().data_bytes;
-    let additions = native.to_messages().into_iter().chain(reader.moment.etcd.map(|_| etcd)).collect();
+    let additions = native.into_replacement().chain(reader.moment.etcd.map(|_| etcd)).collect();
     Ok(Inspected { moment: v1::BackupMoment { data_bytes, ..reader.moment }, largest, additions, replaces: false })
 }
 
@@ -137,5 +137,23 @@ impl Client {
             self.check_import(backup.additions.clone(), true).await?;
         }
         Ok(keeps_own_users)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::Writer;
+
+    #[test]
+    fn a_replacement_also_names_the_partitions_that_it_only_empties() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let moment = v1::BackupMoment { id: vec![0; 16].into(), revision: 1, taken_unix_ms: 1, ..Default::default() };
+        let mut writer = Writer::new(file.reopen().unwrap(), &moment, None).unwrap();
+        writer.page(&v1::BackupPage::default()).unwrap();
+        writer.finish().unwrap();
+        let replaced = v1::KeySpaceContents { boundaries: vec!["m".into()], ..Default::default() };
+        let inspected = inspect_replacement(file.path(), None, &replaced, |_, _| {}).unwrap();
+        assert_eq!(Vec::from_iter(inspected.additions.into_iter().map(|it| it.start)), ["", "m"]);
     }
 }

@@ -111,7 +111,8 @@ impl Store {
                 Ok(LocalQueryResponse::PartitionLevelSince(Some(replica.with_state(|state| state.partition.since))))
             }
             LocalQueryKind::DataBytes => {
-                Ok(LocalQueryResponse::DataBytes(replica.with_state(|state| state.data_bytes)))
+                let live = replica.with_state(|state| state.data_bytes);
+                Ok(LocalQueryResponse::DataBytes { live, on_disk: replica.disk_bytes() })
             }
             _ if view.state.is_restoring => Err(ReadError::Restoring.into()),
             LocalQueryKind::IsUsed => Ok(LocalQueryResponse::IsUsed(

@@ -382,7 +382,6 @@ impl Import {
                 return Ok(exit);
             }
             let load = etcd::load::Load::prepare(connection, self.load_options(), format).await?;
-            Box::pin(etcd::check_fit(&source, &load)).await?;
             return match self.follow.follow {
                 true => Box::pin(etcd::follow(&source, (&self.access, pass_options), &load, &self.follow)).await,
                 false => Box::pin(etcd::migrate(&source, &load)).await,

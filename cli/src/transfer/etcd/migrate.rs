@@ -55,7 +55,7 @@ async fn final_revision(source: &Source, copied: i64) -> Result<i64, Failure> {
 }
 
 /// Reads all keys once, to check that the cluster accepts them before the import changes anything.
-pub async fn check_fit(source: &Source, load: &Load) -> Result<(), Failure> {
+pub(super) async fn check_fit(source: &Source, load: &Load) -> Result<(), Failure> {
     let explain = |status| source.explain(&status);
     let mut scan = source.scan(&Bytes::new()).await.map_err(explain)?;
     let revision = scan.revision().cast_unsigned();
@@ -67,6 +67,7 @@ pub async fn check_fit(source: &Source, load: &Load) -> Result<(), Failure> {
 
 /// Runs `import --etcd URL --space etcd`. A dry run accepts a source that is still in use.
 pub async fn migrate(source: &Source, load: &Load) -> Result<Exit, Failure> {
+    Box::pin(check_fit(source, load)).await?;
     let accounts = Accounts::read(source).await;
     let mut scan = source.scan(&Bytes::new()).await.map_err(|status| source.explain(&status))?;
     let copied = scan.revision();

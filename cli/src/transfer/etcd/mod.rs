@@ -17,7 +17,7 @@ pub use fence::{FenceKeeper, PassOptions};
 pub(super) use follow::{FollowOptions, follow, settle_earlier};
 pub(super) use from_file::import_file;
 pub use load::warn_if_disabled;
-pub(super) use migrate::{check_fit, migrate};
+pub(super) use migrate::migrate;
 pub(super) use source::Source;
 
 use crate::failure::Failure;

@@ -10,6 +10,7 @@ pub use ending::settle_earlier;
 use super::accounts::Accounts;
 use super::fence::{self, Fence, PassOptions};
 use super::load::Load;
+use super::migrate::check_fit;
 use super::outcome::{self, ImportId, Outcome};
 use super::{Access, Source};
 use crate::failure::{Exit, Failure};
@@ -273,6 +274,8 @@ pub async fn follow(
     options: &FollowOptions,
 ) -> Result<Exit, Failure> {
     let (requests, report) = (Requests::listen()?, Report::new(load.format));
+    // This can take long, and SIGUSR1 would end a process that does not listen yet.
+    Box::pin(check_fit(source, load)).await?;
     let accounts = Accounts::read(source).await;
     let mut fence = if options.fence { Some(Fence::prepare(source, access, pass_options).await?) } else { None };
     let (max_pause, may_be_complete) = (options.max_pause, false);

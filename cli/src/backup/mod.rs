@@ -16,8 +16,9 @@ use crate::transfer::{Space, json_line};
 use clap::{Args, Subcommand};
 use mareedb_api::v1::backup_record::Record;
 use mareedb_api::{time, v1};
-use mareedb_client::backup::{self, BackupError, Counts, FileError, Series, Summary};
+use mareedb_client::backup::{self, BackupError, Counts, FileError, Series, Size, Summary};
 use mareedb_client::{Client, Connection};
+use std::cell::RefCell;
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fs::File;
@@ -287,11 +288,16 @@ fn precedes(first: &v1::BackupMoment, second: &v1::BackupMoment) -> bool {
 
 /// Deletes all but the newest `keep` of the `older` backups, except for the last one before each drastic shrink.
 fn rotate(older: &[PathBuf], keep: usize, new: &Summary, secret: Option<&[u8]>) -> Result<(), Failure> {
-    let measure = |path: &Path| backup::measure(path, &new.moment.cluster_id, secret);
+    let sizes = RefCell::new(HashMap::<PathBuf, Option<Size>>::new());
+    let measure = |path: &Path| {
+        let mut sizes = sizes.borrow_mut();
+        *sizes.entry(path.to_owned()).or_insert_with(|| backup::measure(path, &new.moment.cluster_id, secret))
+    };
     let series = Series { contains: &|path| has_generated_name(path, ""), measure: &measure };
     for (at, old) in older.iter().enumerate().take(older.len().saturating_sub(keep)) {
         // An overlapping run may have removed the next backup.
-        let successor = older[at + 1..].iter().find_map(|next| measure(next)).unwrap_or(new.counts.into());
+        let later = older[at + 1..].iter().filter_map(|next| measure(next)).chain([Size::from(new.counts)]);
+        let successor = measure(old).unwrap_or_default().after_decline(later);
         let removed = backup::keep_before_shrink(old, successor, &series).and_then(|kept| match kept {
             Some(kept) => {
                 report_kept("backup", &kept);
@@ -311,7 +317,7 @@ fn rotate(older: &[PathBuf], keep: usize, new: &Summary, secret: Option<&[u8]>) 
 /// Tells the operator about the result of [`backup::keep_before_shrink`]. `kind` is "backup" or "export".
 pub fn report_kept(kind: &str, kept: &Path) {
     output::to_stderr(&format!(
-        "warning: an earlier {kind} was kept as {}, because the next one may have less than half of its \
+        "warning: an earlier {kind} was kept as {}, because a later one may have less than half of its \
          data.\n         Delete that file once you know that no keys were lost by mistake.\n",
         kept.display()
     ));

@@ -22,6 +22,21 @@ impl From<Counts> for Size {
 }
 
 impl Size {
+    /// Returns the least by each measure in the `later` files, for as long as each loses more than a tenth. A delete
+    /// that spans several runs of a job thus counts as one shrink.
+    #[must_use]
+    pub fn after_decline(self, later: impl IntoIterator<Item = Size>) -> Size {
+        let mut least = self.0;
+        for Size(next) in later {
+            let declines = least.into_iter().zip(next).any(|(before, after)| after < before - before / 10);
+            least = std::array::from_fn(|by| least[by].min(next[by]));
+            if !declines {
+                break;
+            }
+        }
+        Size(least)
+    }
+
     /// Returns whether `later` has at least half as much by every measure.
     fn may_be_replaced_by(self, later: Size) -> bool {
         self.0.into_iter().zip(later.0).all(|(before, after)| after >= before.div_ceil(2))
@@ -126,6 +141,13 @@ mod tests {
             shrunk[measure] = 49;
             assert_eq!(kept_after([[100; 4], shrunk]), [[100; 4]], "{measure}");
         }
+    }
+
+    #[test]
+    fn a_decline_over_several_files_is_one_shrink() {
+        let after = |later: [u64; 3]| Size([1_000; 4]).after_decline(later.map(|it| Size([2_000, 2_000, it, it]))).0;
+        assert_eq!(after([700, 400, 900]), [1_000, 1_000, 400, 400]);
+        assert_eq!(after([990, 0, 0]), [1_000, 1_000, 990, 990]);
     }
 
     #[test]

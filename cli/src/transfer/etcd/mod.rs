@@ -48,7 +48,7 @@ pub(super) async fn copy(source: &Source, prefix: &Bytes, out: &mut impl Write) 
                     *unknown.insert(crate::now_ms() + remaining_ms.min(TTL_MS_MAX))
                 }
             };
-            super::json_line(&mut lines, &v1::Item { key, value, expires_unix_ms, ..v1::Item::default() })
+            super::json_line(&mut lines, &v1::Item { key, value, expires_unix_ms, ..v1::Item::default() }, false)
                 .map_err(Failure::Local)?;
         }
         out.write_all(&lines).map_err(|error| {

@@ -110,6 +110,10 @@ impl Store {
             LocalQueryKind::PartitionLevelSince => {
                 Ok(LocalQueryResponse::PartitionLevelSince(Some(replica.with_state(|state| state.partition.since))))
             }
+            LocalQueryKind::DataBytes => {
+                let live = replica.with_state(|state| state.data_bytes);
+                Ok(LocalQueryResponse::DataBytes { live, on_disk: replica.disk_bytes() })
+            }
             _ if view.state.is_restoring => Err(ReadError::Restoring.into()),
             LocalQueryKind::IsUsed => Ok(LocalQueryResponse::IsUsed(
                 replica.with_state(|state| state.extension.is_written || state.partition.has_abandoned_restore),

@@ -4,7 +4,7 @@
 //! The bounds that storaged enforces when it applies an entry (on keys, values, outcomes and idempotency keys) are part
 //! of the log format. A node with different bounds would compute a different outcome from the same entry (DET-1).
 
-use crate::Ipc;
+use crate::{Ipc, Limits};
 
 /// Maximum length of a native key, and of an etcd key in a log entry below format level 5.
 pub const KEY_BYTES_MAX: usize = 32_000;
@@ -46,6 +46,16 @@ pub const ETCD_TTL_MS_MAX: u64 = 9_000_000_000_000;
 pub const ON_EXPIRY_BYTES_MAX: usize = 16 << 10;
 /// Maximum length of a user or role name.
 pub const USER_BYTES_MAX: usize = 64;
+/// The memory of one partition's replica in all daemons, without the caches that all replicas share.
+pub const REPLICA_BYTES: u64 = 256 << 10;
+
+impl Limits {
+    /// Returns the number of partitions whose replicas fit in an eighth of the node's memory, or `None` if the
+    /// supervisor has not determined that memory.
+    pub fn partitions_max(&self) -> Option<u64> {
+        (self.memory_bytes > 0).then(|| (self.memory_bytes / 8 / REPLICA_BYTES).max(1))
+    }
+}
 
 impl Ipc {
     /// Returns the size of the rings that each gateway worker adds.

@@ -200,8 +200,8 @@ pub struct Storage {
     /// when it exceeds both this setting and the remaining free disk space. In BFT mode, it also stops when the entries
     /// use an eighth of the node's memory limit.
     pub log_retain_bytes: u64,
-    /// Size of the cache of recent log entries per shard. consensusd caches up to half this amount for each
-    /// partition.
+    /// Size of the cache of recent log entries per shard. storaged and consensusd each use half of it, for all
+    /// partitions together.
     pub log_cache_bytes: u64,
     /// Maximum amount of applied data that is not yet flushed to disk. After a crash it is replayed from the log.
     pub unflushed_bytes_max: u64,
@@ -326,7 +326,7 @@ pub struct Limits {
     /// latency of an idle node, the node serves fewer requests concurrently and rejects the excess with `OVERLOADED`. 0
     /// disables this behaviour. At most 60,000.
     pub queueing_target_ms: u64,
-    /// Maximum number of open client connections on each port of a node. At most 1,048,576.
+    /// Maximum number of open client connections on each port of a node, if they fit in its memory. At most 1,048,576.
     pub connections_max: u64,
     /// Maximum `timeout_ms` that a client may request. The node also abandons a response if the client reads none of it
     /// for this long. Between 5,000 (the client default) and 3,600,000.
@@ -343,8 +343,9 @@ pub struct Limits {
     /// Maximum number of watches on a node, including requests that wait for a lock. Further watches fail with
     /// `OVERLOADED`. At most 1,048,576. [etcd watches](etcd.md#limits) may exceed it unless you lower it.
     pub watches_max: u64,
-    /// Memory of the node, from which the budgets for requests, responses and watches are derived. 0 means the limit of
-    /// its container, systemd unit or `ulimit -d`, or 1 GiB if there is none. Otherwise at least 67,108,864.
+    /// Memory of the node, which limits its connections, requests, responses, watches and partitions. 0 means the
+    /// machine's memory, or the limit of its container, systemd unit or `ulimit -d` if that is lower. Otherwise at
+    /// least 67,108,864.
     pub memory_bytes: u64,
 }
 impl Default for Limits {

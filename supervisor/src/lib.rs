@@ -172,9 +172,8 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     inherited.storage.io = log_io.io;
     inherited.server.gateway_workers = counts.workers;
     inherited.storage.shards = counts.shards;
-    let memory_bytes = memory::resolve(config.limits.memory_bytes, memory::limit());
-    inherited.limits.memory_bytes = memory_bytes.unwrap_or(0);
-    if let Some(limit) = memory_bytes.and_then(|bytes| memory::shrink_caches(&mut inherited.storage, bytes)) {
+    inherited.limits.memory_bytes = memory::limit(config);
+    if let Some(limit) = memory::shrink_caches(&mut inherited.storage, inherited.limits.memory_bytes) {
         topology.sizes.may_retain_memory = false;
         let mib = limit >> 20;
         tracing::info!(

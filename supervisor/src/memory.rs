@@ -1,25 +1,26 @@
-//! Detects the node's memory limit (cgroups, ulimit) and scales the caches to fit.
+//! Detects the node's memory limit (the machine, cgroups, ulimit) and scales the caches to fit.
 
 use mareedb_config::{Config, Storage};
 use nix::sys::resource::{Resource, getrlimit};
+use nix::sys::sysinfo::sysinfo;
 use std::fs::read_to_string;
 use std::path::Path;
 
 /// The lowest memory limit that fits the default caches and requests of typical size.
 const FULL_CACHES_MEMORY_BYTES: u64 = 512 << 20;
+/// The memory of a machine whose sandbox denies `sysinfo`.
+const ASSUMED_MACHINE_BYTES: u64 = 1 << 30;
 /// Minimum size of a cache.
 const CACHE_BYTES_MIN: u64 = 1 << 20;
 const MEMORY_FILES: [&str; 2] = ["memory.max", "memory.limit_in_bytes"];
 
-/// Returns the memory that the node may use, given `limits.memory_bytes` and the result of [`limit`], or `None` if it
-/// is unlimited.
-pub fn resolve(configured: u64, limit: u64) -> Option<u64> {
-    match configured {
-        // cgroup v1 reports the absence of a limit as nearly 2^63 bytes.
-        0 if limit >= 1 << 62 => None,
-        0 => Some(limit),
-        _ => Some(configured.min(limit)),
-    }
+/// Returns the memory that the node may use: the lowest of `limits.memory_bytes`, the machine's memory, the cgroup limit
+/// (containers, `MemoryMax`) and the per-process limit (`ulimit -d`).
+pub fn limit(config: &Config) -> u64 {
+    let configured = Some(config.limits.memory_bytes).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
+    let machine = sysinfo().map_or(ASSUMED_MACHINE_BYTES, |info| info.ram_total());
+    let process = getrlimit(Resource::RLIMIT_DATA).map_or(u64::MAX, |(soft, _)| soft);
+    configured.min(machine).min(process).min(own_cgroup_limit("memory", MEMORY_FILES))
 }
 
 /// Shrinks the caches in proportion to `limit`, except those with a non-default size. Returns the limit if it is too
@@ -39,13 +40,6 @@ pub fn shrink_caches(storage: &mut Storage, limit: u64) -> Option<u64> {
         }
     }
     Some(limit)
-}
-
-/// Returns the lower of the cgroup limit (containers, `MemoryMax`) and the per-process limit (`ulimit -d`), or
-/// `u64::MAX` if memory is unlimited.
-pub fn limit() -> u64 {
-    let process = getrlimit(Resource::RLIMIT_DATA).map_or(u64::MAX, |(soft, _)| soft);
-    process.min(own_cgroup_limit("memory", MEMORY_FILES))
 }
 
 /// Returns a controller's limit for this process. `files` name the limit under cgroup v2 and v1.
@@ -95,6 +89,17 @@ mod tests {
         let mut storage = defaults.clone();
         shrink_caches(&mut storage, 0);
         assert_eq!(storage.cache_bytes, CACHE_BYTES_MIN);
+    }
+
+    #[test]
+    fn no_setting_raises_the_limit_above_the_memory_of_the_machine() {
+        let limit_with = |memory_bytes| {
+            let mut config = Config::default();
+            config.limits.memory_bytes = memory_bytes;
+            limit(&config)
+        };
+        assert!(limit_with(0) <= sysinfo().unwrap().ram_total());
+        assert_eq!([1 << 50, 64 << 20].map(limit_with), [limit_with(0), 64 << 20]);
     }
 
     #[test]

@@ -34,10 +34,7 @@ struct Machine {
 
 /// Returns the configured numbers, or the defaults for this machine.
 pub(crate) fn resolve(config: &Config, cores: usize) -> ThreadCounts {
-    let memory_bytes = match config.limits.memory_bytes {
-        0 => memory::limit(),
-        configured => configured.min(memory::limit()),
-    };
+    let memory_bytes = memory::limit(config);
     let tasks = task_limit();
     let locked_bytes = getrlimit(Resource::RLIMIT_MEMLOCK).map_or(u64::MAX, |(_, hard)| hard);
     counts_for(config, Machine { cores: cores as u64, memory_bytes, locked_bytes, tasks })

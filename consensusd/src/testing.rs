@@ -5,6 +5,7 @@ use crate::gateway_replies::GatewayReplies;
 use crate::members::InitialCluster;
 pub(crate) use crate::members::testing::formed;
 use crate::messages::raft::{Membership, ReplicaLocation};
+use crate::raft::tail_cache::TailCache;
 use crate::replica::Replica;
 use crate::replica::proposals::Pacer;
 use crate::replica::start::{Start, start_replica};
@@ -189,6 +190,7 @@ impl Follower {
             state: Some(state),
             is_state_trusted: true,
             config,
+            tail_cache: TailCache::new(8 << 20),
             link,
             rpc,
         };

@@ -1,9 +1,11 @@
 //! The loop that serves the rings of one storage shard, on the thread of that shard's groups (ADR 63).
 
 use super::events::Event;
+use crate::raft::tail_cache::TailCache;
 use crate::rt::{self, Thread};
 use crate::storage::log_link::LogLink;
 use crate::tasks::Spawner;
+use mareedb_config::Config;
 use mareedb_ipc::{Channel, Doorbell, Inheritance, Receiver, RingError, Role, WithheldHeartbeats};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -17,6 +19,8 @@ const BATCH: usize = 256;
 #[derive(Clone)]
 pub(super) struct Shard {
     pub link: Arc<LogLink>,
+    /// The cache for the log entries of the shard's groups.
+    pub tail_cache: Arc<TailCache>,
     /// The thread that runs the shard's loop and its groups.
     pub thread: Thread,
     turned_at: Arc<Mutex<Instant>>,
@@ -43,6 +47,7 @@ impl ShardLoop {
 
     pub(super) fn new(
         inheritance: &mut Inheritance,
+        config: &Config,
         number: u16,
         thread: Thread,
         wake: Arc<Notify>,
@@ -50,7 +55,8 @@ impl ShardLoop {
     ) -> ShardLoop {
         let sender = inheritance.sender(Role::Storage, Channel::Log(number)).with_wake_up(ring_after_ready_tasks);
         let link = LogLink::new(sender, wake.clone());
-        let shard = Shard { link, thread, turned_at: Arc::new(Mutex::new(rt::now())) };
+        let tail_cache = TailCache::new(usize::try_from(config.storage.log_cache_bytes / 2).unwrap_or(usize::MAX));
+        let shard = Shard { link, tail_cache, thread, turned_at: Arc::new(Mutex::new(rt::now())) };
         ShardLoop { number, shard, receiver: inheritance.receiver(Role::Storage, Channel::Log(number)), wake, events }
     }
 

@@ -23,9 +23,12 @@ pub struct NodeReport {
     pub is_draining: bool,
     /// Whether the node runs in BFT mode.
     pub is_bft: bool,
-    /// The node's wishes for placement. If it has none, the report ends before this field.
+    /// The node's wishes for placement. If this and the next field are empty, the report ends before them.
     #[serde(skip)]
     pub placement: NodePlacement,
+    /// The number of partitions that fit in the node's memory. Release 0.4 does not report it.
+    #[serde(skip)]
+    pub partitions_max: Option<u64>,
 }
 
 /// The part of a report that was added in release 0.4.
@@ -40,7 +43,12 @@ pub struct NodePlacement {
 impl NodeReport {
     /// Encodes the report for a frame.
     pub fn encode(&self) -> Bytes {
-        if self.placement == NodePlacement::default() { encode(self) } else { encode(&(self, &self.placement)) }.into()
+        match self.partitions_max {
+            Some(partitions_max) => encode(&(self, &self.placement, partitions_max)),
+            None if self.placement == NodePlacement::default() => encode(self),
+            None => encode(&(self, &self.placement)),
+        }
+        .into()
     }
 
     /// Decodes a report, ignoring fields added by newer versions.
@@ -49,7 +57,13 @@ impl NodeReport {
     /// Returns an error if the bytes are not a valid report.
     pub fn decode(bytes: &[u8]) -> Result<NodeReport, WireError> {
         let (report, rest): (NodeReport, _) = decode_first(bytes)?;
-        let placement = if rest.is_empty() { NodePlacement::default() } else { decode_first(rest)?.0 };
-        Ok(NodeReport { placement, ..report })
+        let (placement, rest) = if rest.is_empty() { (NodePlacement::default(), rest) } else { decode_first(rest)? };
+        let partitions_max = if rest.is_empty() { None } else { Some(decode_first(rest)?.0) };
+        Ok(NodeReport { placement, partitions_max, ..report })
+    }
+
+    /// Returns the node's limit on partitions if `count` of them would exceed it.
+    pub fn limit_exceeded_by(&self, count: usize) -> Option<u64> {
+        self.partitions_max.filter(|max| count as u64 > *max)
     }
 }

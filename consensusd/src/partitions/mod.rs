@@ -4,6 +4,7 @@
 //! coordinator updates the records through [`plan`] and [`requests`], and sends each membership change to the leader
 //! ([`steps`]). This module performs no I/O; [`crate::host`] executes its decisions.
 
+pub mod capacity;
 pub mod etcd;
 mod leader_balance;
 pub mod leaders;

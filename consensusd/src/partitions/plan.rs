@@ -6,9 +6,9 @@
 //! zone. It only sets the desired state: [`super::steps`] keeps a voter in its group until its replacement has caught
 //! up.
 
-use super::Reports;
 use super::leader_balance::{Choice, even_out};
 use super::steps::{awaits_sweep, is_healthy};
+use super::{Reports, capacity};
 use crate::members::voters::voter_count;
 use crate::members::{MemberRecord, Metadata, NodeState, Observation, Observations, PartitionRecord, Role};
 use crate::messages::partition_report::PartitionReport;
@@ -62,6 +62,8 @@ struct Planner<'a> {
     loads: BTreeMap<NodeId, u64>,
     /// Partitions that are being copied.
     copying: BTreeSet<GroupId>,
+    /// The nodes whose memory suffices for no further partition.
+    full: BTreeSet<NodeId>,
 }
 
 impl<'a> Planner<'a> {
@@ -79,7 +81,9 @@ impl<'a> Planner<'a> {
             changeable: Vec::new(),
             loads: BTreeMap::new(),
             copying: BTreeSet::new(),
+            full: BTreeSet::new(),
         };
+        metadata.nodes.keys().for_each(|node| planner.check_memory(*node));
         for (group, record) in &metadata.partitions {
             let (report, weight) = (planner.report(*group), planner.weight(*group));
             for replica in record.replicas.iter().filter(|it| it.role != Role::Leaving) {
@@ -158,6 +162,7 @@ impl<'a> Planner<'a> {
             && has_space
             && !is_drained
             && self.record(group).role(node) != Some(Role::Voter)
+            && (group.is_etcd() || self.record(group).on(node).is_some() || !self.full.contains(&node))
     }
 
     /// Whether an operator has pinned the partition's leader to this node. Balancing does not move that replica.
@@ -189,6 +194,16 @@ impl<'a> Planner<'a> {
         }
         if let Some(record) = self.metadata.partitions.get_mut(&group) {
             record.set_role(group, node, role, &mut self.metadata.cluster.next_replica);
+        }
+        if before.is_none() {
+            self.check_memory(node);
+        }
+    }
+
+    /// Records whether a node is full (RAM-3).
+    fn check_memory(&mut self, node: NodeId) {
+        if capacity::check_node(&self.metadata, self.input.observed, node).is_err() {
+            self.full.insert(node);
         }
     }
 

@@ -2,7 +2,7 @@
 //! updates the metadata in one transaction.
 
 use super::recovery::{self, Online};
-use super::{Reports, splits};
+use super::{Reports, capacity, splits};
 use crate::members::requests::{precondition_failed, unknown_member};
 use crate::members::{Metadata, Observations, PartitionRecord, Role};
 use bytes::Bytes;
@@ -34,7 +34,7 @@ pub fn evaluate(
 ) -> Result<Decision, MembersError> {
     let mut next = metadata.clone();
     match action {
-        PartitionAction::Split { at } => return split(metadata, reports, at),
+        PartitionAction::Split { at } => return split(metadata, reports, observed, at),
         PartitionAction::Move { group, from, to } => {
             if let Some(condition) = move_replica(&mut next, *group, (from, to), observed)? {
                 return Ok(Decision::Wait(condition));
@@ -82,7 +82,12 @@ pub(super) fn record(metadata: &mut Metadata, group: GroupId) -> Result<&mut Par
     })
 }
 
-fn split(metadata: &Metadata, reports: &Reports<'_>, at: &Bytes) -> Result<Decision, MembersError> {
+fn split(
+    metadata: &Metadata,
+    reports: &Reports<'_>,
+    observed: &Observations,
+    at: &Bytes,
+) -> Result<Decision, MembersError> {
     if !(1..=BOUNDARY_BYTES_MAX).contains(&at.len()) {
         return Err(split_error(at, SplitRejection::Outside));
     }
@@ -99,6 +104,7 @@ fn split(metadata: &Metadata, reports: &Reports<'_>, at: &Bytes) -> Result<Decis
             "Let the partitions grow, or run a second cluster.",
         ));
     }
+    capacity::check_split(metadata, observed, at)?;
     let mut next = metadata.clone();
     if splits::start(&mut next, reports, at) {
         return Ok(Decision::Write(next));
@@ -181,6 +187,9 @@ fn move_replica(
             format!("{to_name} cannot become a voter: it is offline, drained, joining, leaving or read-only"),
             "Check the node with maree-db-cli cluster status.",
         ));
+    }
+    if !group.is_etcd() && moved.on(to).is_none() {
+        capacity::check_node(metadata, observed, to)?;
     }
     if moved.with_role(Role::Leaving).next().is_some() || metadata.pending_child(group).is_some() {
         return Ok(Some(format!("partition {id} to finish its current move or split")));

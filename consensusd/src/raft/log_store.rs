@@ -9,6 +9,7 @@
 use super::C;
 use super::convert::{encode_membership, from_entry, from_vote, log_id, position, to_entry, to_vote};
 use super::log_size::Marks;
+use super::tail_cache::{Tail, TailCache};
 use super::timeline::Timeline;
 use crate::rpc::PeerRpc;
 use crate::storage::log_link::{LogLink, OnDurable};
@@ -43,7 +44,7 @@ pub struct LogStore {
     group: GroupId,
     link: Arc<LogLink>,
     inner: Arc<Mutex<Inner>>,
-    cache_bytes_max: usize,
+    cache: Arc<TailCache>,
     batch_bytes_max: usize,
     rpc: Option<Arc<PeerRpc>>,
     timeline: Timeline,
@@ -56,7 +57,6 @@ struct Inner {
     committed: Option<LogIdOf<C>>,
     /// The newest entries, contiguous up to `last`.
     tail: VecDeque<(EntryOf<C>, usize)>,
-    tail_bytes: usize,
     marks: Marks,
     /// The index after the last entry known to be durable. A truncation replaces the counter, so that earlier appends
     /// that complete later cannot mark the replacement entries as durable.
@@ -64,12 +64,12 @@ struct Inner {
 }
 
 impl LogStore {
-    /// Creates the log from the state that storaged recovered. `cache_bytes_max` bounds the tail cache. Batches are
-    /// sized to fit both the log channel and a peer frame of `peer_message_max` bytes.
+    /// Creates the log from the state that storaged recovered. `cache` bounds its cached entries. Batches are sized
+    /// to fit both the log channel and a peer frame of `peer_message_max` bytes.
     pub fn recovered(
         link: Arc<LogLink>,
         state: &ReplicaState,
-        cache_bytes_max: usize,
+        cache: Arc<TailCache>,
         peer_message_max: usize,
     ) -> LogStore {
         let next = state.last.map_or(0, |last| last.index + 1);
@@ -85,11 +85,10 @@ impl LogStore {
                 vote: state.vote.as_ref().and_then(|(vote, _)| to_vote(vote).ok()),
                 committed: state.committed.map(log_id),
                 tail: VecDeque::new(),
-                tail_bytes: 0,
                 marks: Marks::recovered(first, next),
                 durable: Arc::new(AtomicU64::new(next)),
             })),
-            cache_bytes_max,
+            cache,
             rpc: None,
             timeline: Timeline::default(),
         }
@@ -153,14 +152,25 @@ impl LogStore {
         Some(upto).filter(|upto| *upto >= inner.first())
     }
 
+    /// Adds a batch of entries, each with its size, to the tail cache.
+    fn publish(&self, entries: Vec<(EntryOf<C>, usize)>) {
+        let Some(last) = entries.last().map(|(entry, _)| entry.log_id.index) else { return };
+        let bytes = entries.iter().map(|(_, size)| size).sum();
+        let mut inner = self.inner.lock();
+        for (entry, size) in entries {
+            inner.add(self.group, entry, size);
+        }
+        drop(inner);
+        self.cache.add(Arc::<Mutex<Inner>>::downgrade(&self.inner), last, bytes);
+    }
+
     /// Removes the entries after `last` from memory.
     fn forget_after(&self, last: Option<LogIdOf<C>>) {
         self.timeline.truncated(last.map(|last| last.index));
         let mut inner = self.inner.lock();
         let keep = last.map_or(0, |last| last.index + 1);
         while inner.tail.back().is_some_and(|(entry, _)| entry.log_id.index >= keep) {
-            let dropped = inner.tail.pop_back().map_or(0, |(_, size)| size);
-            inner.tail_bytes -= dropped;
+            inner.tail.pop_back();
         }
         inner.marks.truncate(keep);
         inner.last = last;
@@ -222,19 +232,23 @@ impl Inner {
     }
 
     /// Adds an entry to the tail cache, making it visible to readers. The entry must already be in the ring.
-    fn add(&mut self, group: GroupId, entry: EntryOf<C>, size: usize, cache_bytes_max: usize) {
+    fn add(&mut self, group: GroupId, entry: EntryOf<C>, size: usize) {
         // RAFT-2: the log has no holes.
         let expected = self.last.map_or(0, |last| last.index + 1);
         assert_eq!(entry.log_id.index, expected, "RAFT-2: {group} has a hole");
         self.marks.append(expected, size as u64);
         self.last = Some(entry.log_id);
-        self.tail_bytes += size;
         self.tail.push_back((entry, size));
-        while self.tail_bytes > cache_bytes_max && self.tail.len() > 1 {
-            let dropped = self.tail.pop_front().map_or(0, |(_, size)| size);
-            self.tail_bytes -= dropped;
-        }
         self.assert_tail_is_contiguous(group);
+    }
+
+    /// Removes the entries up to an index from the tail cache.
+    fn evict(&mut self, upto: u64) {
+        while self.tail.pop_front_if(|(entry, _)| entry.log_id.index <= upto).is_some() {}
+        // Otherwise every group would keep the capacity of its busiest moment.
+        if self.tail.len() < self.tail.capacity() / 4 {
+            self.tail.shrink_to(2 * self.tail.len());
+        }
     }
 
     /// Readers find a cached entry by its offset, so a gap would give them the wrong one.
@@ -244,6 +258,12 @@ impl Inner {
             cached_last.is_none() || cached_last == self.last.map(|last| last.index),
             "RAFT-2: the cached entries of {group} do not end with its last entry"
         );
+    }
+}
+
+impl Tail for Mutex<Inner> {
+    fn evict(&self, upto: u64) {
+        self.lock().evict(upto);
     }
 }
 
@@ -451,10 +471,7 @@ impl RaftLogStorage<C> for LogStore {
                 self.timeline.logged(next - 1);
             }
             // RAFT-6: the entries become visible to readers only after they are in the ring.
-            let mut inner = self.inner.lock();
-            for (entry, size) in published {
-                inner.add(self.group, entry, size, self.cache_bytes_max);
-            }
+            self.publish(published);
             if last_batch {
                 return Ok(());
             }
@@ -486,10 +503,7 @@ impl RaftLogStorage<C> for LogStore {
         let operation = ToStorage::Purge { group: self.group, upto: position(&upto) };
         self.link.send(&operation, OnDurable::Nothing).await;
         let mut inner = self.inner.lock();
-        while inner.tail.front().is_some_and(|(entry, _)| entry.log_id.index <= upto.index) {
-            let dropped = inner.tail.pop_front().map_or(0, |(_, size)| size);
-            inner.tail_bytes -= dropped;
-        }
+        inner.evict(upto.index);
         inner.marks.purge(upto.index + 1);
         inner.purged = Some(upto);
         inner.durable.fetch_max(upto.index + 1, Ordering::Relaxed);
@@ -526,7 +540,7 @@ mod tests {
         let empty = empty_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::full());
         let state = ReplicaState { last: Some(at(5)), committed: Some(at(3)), ..empty };
         let link = LogLink::new(sender, Arc::default());
-        LogStore::recovered(link, &state, 1 << 20, 1 << 20)
+        LogStore::recovered(link, &state, TailCache::new(1 << 20), 1 << 20)
     }
 
     #[tokio::test]
@@ -536,7 +550,7 @@ mod tests {
         let log = recovered(consensus.sender(Role::Storage, Channel::Log(0)));
         for (term, index) in [(1, 6), (3, 7), (3, 8)] {
             let entry = EntryOf::<C> { log_id: log_id(LogPosition { term, index }), payload: EntryPayload::Blank };
-            log.inner.lock().add(log.group, entry, 1, 1 << 20);
+            log.inner.lock().add(log.group, entry, 1);
         }
         for (term, index, expected) in
             [(1, 6, false), (3, 8, false), (3, 9, false), (4, 7, false), (2, 7, true), (2, 9, true)]
@@ -544,6 +558,25 @@ mod tests {
             let found = log.bypasses(LogPosition { term, index }).await;
             assert_eq!(found.unwrap(), expected, "{index}@{term}");
         }
+    }
+
+    #[tokio::test]
+    async fn ram_2_the_groups_of_a_shard_share_one_tail_cache() {
+        let node = NodeInProcess::small("{}");
+        let mut consensus = node.attach(Role::Consensus);
+        let link = LogLink::new(consensus.sender(Role::Storage, Channel::Log(0)), Arc::default());
+        let (state, cache) = (empty_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::full()), TailCache::new(1_000));
+        let logs = Vec::from_iter((0..20).map(|_| LogStore::recovered(link.clone(), &state, cache.clone(), 1 << 20)));
+        let append = |log: &LogStore| {
+            let log_id = log_id(at(log.entry_count()));
+            log.publish(vec![(EntryOf::<C> { log_id, payload: EntryPayload::Blank }, 100)]);
+        };
+        let cached = || Vec::from_iter(logs.iter().map(|log| log.inner.lock().tail.len()));
+        logs.iter().cycle().take(100).for_each(append);
+        assert_eq!(cached(), [[0; 10], [1; 10]].concat(), "RAM-2");
+        // A busy group takes the memory of the idle ones.
+        (0..100).for_each(|_| append(&logs[0]));
+        assert_eq!(cached(), [&[10][..], &[0; 19]].concat());
     }
 
     #[tokio::test]

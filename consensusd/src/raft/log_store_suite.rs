@@ -5,6 +5,7 @@
 
 use super::convert::{log_id, position};
 use super::log_store::LogStore;
+use super::tail_cache::TailCache;
 use super::{C, Reply};
 use crate::storage::empty_replica;
 use crate::storage::log_link::LogLink;
@@ -194,7 +195,7 @@ impl StoreBuilder<C, Log, Machine> for Groups {
         self.link.send_durably(&create).await;
         let state = empty_replica(group, replica, range);
         let log = Log {
-            store: LogStore::recovered(self.link.clone(), &state, self.cache_bytes, usize::MAX),
+            store: LogStore::recovered(self.link.clone(), &state, TailCache::new(self.cache_bytes), usize::MAX),
             link: self.link.clone(),
             group,
             hidden: Arc::default(),

@@ -23,6 +23,7 @@ mod runtime;
 mod sleep;
 pub mod state_machine;
 mod status;
+pub mod tail_cache;
 pub mod timeline;
 mod timers;
 

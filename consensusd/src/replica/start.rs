@@ -8,6 +8,7 @@ use crate::raft::last_contact::Contact;
 use crate::raft::log_store::LogStore;
 use crate::raft::network::Factory;
 use crate::raft::state_machine::StateMachine;
+use crate::raft::tail_cache::TailCache;
 use crate::rpc::PeerRpc;
 use crate::rpc::frame::Route;
 use crate::storage::empty_replica;
@@ -58,6 +59,8 @@ pub struct Start {
     pub is_state_trusted: bool,
     /// This node's configuration.
     pub config: Config,
+    /// The cache for the log entries of the shard's groups.
+    pub tail_cache: Arc<TailCache>,
     /// The log channel.
     pub link: Arc<LogLink>,
     /// The peer RPC client.
@@ -252,8 +255,7 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
     let local_generation = start.link.generation();
     let clean = !fresh && !is_forced && is_clean(&state, local_generation, start.generation, start.is_state_trusted);
     let return_term = return_term(&state, clean);
-    let cache = usize::try_from(start.config.storage.log_cache_bytes / 2).unwrap_or(usize::MAX);
-    let peer = start.rpc.message_max();
+    let (cache, peer) = (start.tail_cache.clone(), start.rpc.message_max());
     let log = LogStore::recovered(start.link.clone(), &state, cache, peer).with_command_limit(start.rpc.clone());
     let storage_session = StorageSession::new(start.link.clone());
     let machine =

@@ -67,8 +67,9 @@ impl Host {
         let (status_page, storage_status_page) =
             (inheritance.status_page(), inheritance.peer_status_page(Role::Storage));
         let (rings, events) = (Rings::new(inheritance, &wake), Tasks::new(wake.clone()));
-        let first_shard = ShardLoop::new(inheritance, 0, Thread::current(), wake.clone(), events.spawner());
-        let attach = |(number, thread)| ShardLoop::new(inheritance, number, thread, Arc::default(), events.spawner());
+        let first_shard = ShardLoop::new(inheritance, &config, 0, Thread::current(), wake.clone(), events.spawner());
+        let attach =
+            |(number, thread)| ShardLoop::new(inheritance, &config, number, thread, Arc::default(), events.spawner());
         let other_shards: Vec<ShardLoop> = (1..).zip(threads).map(attach).collect();
         let shards = [&first_shard].into_iter().chain(&other_shards).map(|it| it.shard().clone()).collect();
         let link = first_shard.shard().link.clone();

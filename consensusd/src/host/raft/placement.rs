@@ -179,6 +179,7 @@ impl PlacementHandler<'_> {
             is_state_trusted: self.io.storage_status_page.get(Gauge::IoErrors) == 0
                 && !self.groups.had_storage_error(group),
             config: self.io.config.clone(),
+            tail_cache: shard.tail_cache.clone(),
             link: shard.link.clone(),
             rpc: self.io.rpc.clone(),
         };

@@ -122,6 +122,17 @@ impl Add<'_> {
                 "Free up disk space on the node, or give it a larger disk.",
             ));
         }
+        let partitions = metadata.native_partitions().count();
+        if (metadata.placement.spread.is_none() || self.reads_only)
+            && let Some(max) = report.and_then(|report| report.limit_exceeded_by(partitions))
+        {
+            return Err(precondition_failed(
+                format!(
+                    "the memory of the node at {addr} suffices for {max} partitions, but it needs all {partitions}"
+                ),
+                "Give the node more memory and restart it; see docs/partitions.md.",
+            ));
+        }
         let mut next = metadata.clone();
         for record in next.nodes.values_mut() {
             if record.info.name == *name && is_abandoned(record) {

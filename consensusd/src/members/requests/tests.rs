@@ -67,6 +67,12 @@ fn node_that_cannot_join_is_rejected_with_a_remedy() {
     let mut small = new_node("node4");
     small.report.as_mut().unwrap().free_bytes = DATA;
     assert!(rejection(&metadata, &small, "").contains("MiB free"));
+    let (mut split, mut small) = (metadata.clone(), new_node("node4"));
+    for (group, start) in [(GroupId(1), ""), (GroupId(2), "m")] {
+        split.partitions.insert(group, crate::members::PartitionRecord::new(group, start.into(), std::iter::empty()));
+    }
+    small.report.as_mut().unwrap().partitions_max = Some(1);
+    assert!(rejection(&split, &small, "").contains("suffices for 1 partitions"), "RAM-3");
     let mut member = new_node("node2");
     member.hello.identity.incarnation = RandomId(2);
     assert!(rejection(&metadata, &member, "").contains("already a member"));

@@ -217,6 +217,7 @@ fn frames() {
         is_draining: true,
         is_bft: false,
         placement: NodePlacement::default(),
+        partitions_max: None,
     };
     let placed =
         NodeReport { placement: NodePlacement { zone: Some("z".into()), is_evacuating: true }, ..report.clone() };
@@ -237,8 +238,10 @@ fn frames() {
         // 0.2.0
         (Frame::Report(report.encode()), "070a016b0101010104050100"),
     ]);
-    let newer = [&placed.encode()[..], b"more"].concat();
-    assert_eq!(NodeReport::decode(&newer).unwrap(), placed);
+    let limited = NodeReport { partitions_max: Some(300), ..report.clone() };
+    assert_eq!(limited.encode(), [&report.encode()[..], &hex("00 00 ac02")].concat());
+    let newer = [&limited.encode()[..], b"more"].concat();
+    assert_eq!(NodeReport::decode(&newer).unwrap(), limited);
 }
 
 #[test]

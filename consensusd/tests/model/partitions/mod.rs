@@ -431,6 +431,22 @@ fn split_waits_until_a_majority_can_clone_the_child() {
 }
 
 #[test]
+fn ram_3_no_split_or_move_exceeds_the_memory_of_a_node() {
+    let mut model = Model::new(1, 4, 12, 1 << 30);
+    for (node, max) in [(2, 12), (4, 2)] {
+        model.observations.get_mut(&NodeId(node)).unwrap().report.as_mut().unwrap().partitions_max = Some(max);
+    }
+    let split = model.request(PartitionAction::Split { at: "m".into() });
+    assert!(split.is_err_and(|error| error.starts_with("node2 has 12 partitions")), "RAM-3");
+    model.converge();
+    let (on_last, others): (Vec<_>, Vec<_>) =
+        model.metadata.partitions.iter().partition(|(_, record)| record.on(NodeId(4)).is_some());
+    assert_eq!(on_last.len(), 2);
+    let moved = model.request(PartitionAction::Move { group: *others[0].0, from: "node1".into(), to: "node4".into() });
+    assert!(moved.is_err_and(|error| error.starts_with("node4 has 2 partitions")));
+}
+
+#[test]
 fn pending_record_is_removed_only_if_its_own_split_is_rejected() {
     let mut model = Model::new(1, 3, 1, 0);
     let split = PartitionAction::Split { at: "m".into() };

@@ -14,7 +14,7 @@ use crate::messages::raft::Membership;
 use crate::partitions::leaders::Leaders;
 use crate::partitions::requests::{self, Decision};
 use crate::partitions::steps::{self, Step};
-use crate::partitions::{Reports, etcd, meta_recovery, plan, recovery, splits};
+use crate::partitions::{Reports, capacity, etcd, meta_recovery, plan, recovery, splits};
 use crate::rpc::frame::{Request, Response, Route};
 use crate::rt;
 use bytes::Bytes;
@@ -184,6 +184,7 @@ impl PartitionCoordinator {
                 |at: &&Bytes| splits::partition_of(metadata, at).is_some_and(|(group, _)| group == report.group);
             if let Some(at) = report.middle.as_ref().filter(is_own)
                 && next.partitions.values().filter(|record| record.is_pending).count() < SPLITS_MAX
+                && capacity::check_split(&next, observed, at).is_ok()
                 && splits::start(&mut next, &reports, at)
             {
                 let PartitionReport { group, bytes, .. } = report;

@@ -2,7 +2,8 @@
 
 use super::{Response, json};
 use crate::grpc;
-use crate::limits::responses::{ResponseBody, WatchCapacity};
+use crate::limits::memory::Reservation;
+use crate::limits::responses::ResponseBody;
 use crate::service::etcd::EtcdError;
 use axum::body::Body;
 use bytes::Bytes;
@@ -46,7 +47,7 @@ pub(super) trait Encode: Send + Sync {
     }
 
     /// Takes the memory that has been reserved for encoding the message. The frame that holds it must take that over.
-    fn take_capacity(&mut self) -> Option<WatchCapacity> {
+    fn take_capacity(&mut self) -> Option<Reservation> {
         None
     }
 }

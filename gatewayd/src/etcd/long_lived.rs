@@ -8,8 +8,9 @@ use super::measurement::{Measurement, measure};
 use super::{Exchange, Format, Response};
 use crate::auth::Caller;
 use crate::grpc::PREFIX_BYTES;
-use crate::limits::byte_budget::{BufferCapacity, ByteBudget, OVERHEAD_BYTES, timed_out};
-use crate::limits::responses::{ResponseBody, WatchCapacity};
+use crate::limits::memory::{Budget, OVERHEAD_BYTES, Reservation};
+use crate::limits::requests::timed_out;
+use crate::limits::responses::ResponseBody;
 use crate::limits::shutdown::Phase;
 use crate::pipeline::Admitted;
 use crate::router::Router;
@@ -36,7 +37,7 @@ use tonic::Code;
 const BATCH_BYTES: usize = 8 << 10;
 
 impl Exchange<'_> {
-    /// Returns a future that holds the call's place, and that resolves when the call must end.
+    /// Returns a future that holds the memory of the call's state, and that resolves when the call must end.
     fn interruption(&self, admitted: Admitted) -> BoxFuture<'static, EtcdError> {
         let (service, needs_leader) = (self.api.service.clone(), self.needs_leader);
         let mut phase = self.api.router.shutdown.watch();
@@ -83,8 +84,8 @@ impl Exchange<'_> {
         let requests = Requests {
             body: request.into_body(),
             decoder,
-            budget: router.request_bytes.clone(),
-            capacity: BufferCapacity::default(),
+            budget: router.memory.clone(),
+            capacity: None,
             message_timeout: Duration::from_millis(router.config.limits.timeout_ms_max),
         };
         let requests = stream::try_unfold(Box::new(requests), |mut requests| async move {
@@ -116,7 +117,7 @@ impl Exchange<'_> {
                 status = http_status(error.code());
             }
         }
-        let body = ResponseBody::for_etcd_stream(Body::new(replies), &router.watch_bytes).ok_or_else(out_of_memory)?;
+        let body = ResponseBody::for_etcd_stream(Body::new(replies), &router.memory);
         let body = body.with_whole_messages().with_rejection(match format {
             Format::Grpc => || Format::Grpc.last_frame(Err(out_of_memory())),
             Format::Json => || Format::Json.last_frame(Err(out_of_memory())),
@@ -134,8 +135,8 @@ pub(super) fn out_of_memory() -> EtcdError {
 struct Requests {
     body: Body,
     decoder: Decoder,
-    budget: Arc<ByteBudget>,
-    capacity: BufferCapacity,
+    budget: Arc<Budget>,
+    capacity: Option<Reservation>,
     /// The time for which an incomplete message may hold capacity.
     message_timeout: Duration,
 }
@@ -189,7 +190,7 @@ impl Requests {
     /// Reserves capacity for the buffer and for a message outside it.
     fn charge(&mut self, message_bytes: usize) -> Result<(), EtcdError> {
         let bytes = self.decoder.buffered_bytes() + message_bytes;
-        if self.capacity.resize(&self.budget, bytes) { Ok(()) } else { Err(out_of_memory()) }
+        if self.budget.cover_buffer(&mut self.capacity, bytes) { Ok(()) } else { Err(out_of_memory()) }
     }
 }
 
@@ -211,7 +212,7 @@ struct Replies {
     /// The messages of the next frame.
     encoded: Vec<u8>,
     /// The memory that has been reserved for them.
-    capacity: Option<WatchCapacity>,
+    capacity: Option<Reservation>,
     state: State,
     measurement: Measurement<Arc<Router>>,
 }
@@ -275,7 +276,7 @@ impl hyper::body::Body for Replies {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let progress = self.poll_encode(context);
         if !self.encoded.is_empty() {
-            // The watch budget is charged only for the length and a fixed overhead.
+            // The budget is charged only for the length and a fixed overhead.
             let bytes = self.encoded.len() + OVERHEAD_BYTES / 2;
             self.encoded.shrink_to(bytes);
             if let Some(capacity) = self.capacity.take() {
@@ -334,8 +335,8 @@ mod tests {
         let mut requests = Requests {
             body: Body::from([50_000, 50_000, 100_000].map(compressed).concat()),
             decoder: Decoder::new(Format::Grpc, "/etcdserverpb.Watch/Watch", Some(Encoding::Gzip), 1 << 20),
-            budget: ByteBudget::new(80_000),
-            capacity: BufferCapacity::default(),
+            budget: Budget::of_size(80_000),
+            capacity: None,
             message_timeout: Duration::from_secs(60),
         };
         for expected in [Ok(50_000), Ok(50_000), Err(out_of_memory())] {

@@ -118,7 +118,7 @@ impl EtcdApi {
         self.process_metrics(&mut out);
         calls(&mut out, &all);
         let (head, body) = out.0.into_response().into_parts();
-        let body = ResponseBody::with_capacity(body, &self.router.response_bytes, ResponseKind::Status);
+        let body = ResponseBody::new(body, &self.router.memory, ResponseKind::Status);
         Ok(Response::from_parts(head, body.ok_or_else(responses::no_capacity)?))
     }
 

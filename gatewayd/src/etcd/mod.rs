@@ -29,8 +29,6 @@ pub(crate) use unary::UnaryBody;
 
 use crate::auth::Caller;
 use crate::daemons::StatusPages;
-use crate::limits::byte_budget::ByteBudget;
-use crate::limits::request_queue::RequestQueue;
 use crate::limits::responses::ResponseBody;
 use crate::pipeline::operation::{self, Shedding};
 use crate::pipeline::{Admitted, Operation, RequestAuth};
@@ -55,7 +53,6 @@ pub(crate) struct EtcdApi {
     router: Arc<Router>,
     service: Arc<EtcdService>,
     status_pages: Arc<StatusPages>,
-    requests: RequestQueue,
 }
 
 /// What a request on the etcd port addresses, and in which format.
@@ -115,13 +112,7 @@ impl Target {
 
 impl EtcdApi {
     pub(crate) fn new(router: Arc<Router>, service: Arc<EtcdService>, status_pages: Arc<StatusPages>) -> Arc<EtcdApi> {
-        let requests = RequestQueue::new(router.request_bytes.clone(), router.budgets.waiting_requests);
-        Arc::new(EtcdApi { router, service, status_pages, requests })
-    }
-
-    /// Returns the budget for what has arrived of waiting requests.
-    pub(crate) fn waiting_budget(&self) -> &Arc<ByteBudget> {
-        self.requests.waiting_budget()
+        Arc::new(EtcdApi { router, service, status_pages })
     }
 
     /// Serves an admitted request.

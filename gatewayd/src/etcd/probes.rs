@@ -3,7 +3,7 @@
 use super::format::json_response;
 use super::{EtcdApi, Format, Response, method_not_allowed};
 use crate::auth::ReadConsistency;
-use crate::limits::byte_budget::no_capacity;
+use crate::limits::requests::no_capacity;
 use crate::limits::responses::ResponseBody;
 use crate::view::is_affected_by_quarantine;
 use axum::extract::Request;
@@ -158,7 +158,7 @@ impl EtcdApi {
             Check::LinearizableRead => ReadConsistency::Linearizable,
         };
         // Health checks use no admission slot, so this bounds their number.
-        let Some(_capacity) = self.router.request_bytes.reserve_request() else { return Some(no_capacity().message) };
+        let Some(_capacity) = self.router.memory.reserve_request() else { return Some(no_capacity().message) };
         self.service.check_health(fresh, deadline).await.err().map(|error| error.message)
     }
 }

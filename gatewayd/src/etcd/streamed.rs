@@ -8,8 +8,8 @@ use super::format::Reply;
 use super::json::{self, Field};
 use super::{Exchange, Format};
 use crate::grpc::PREFIX_BYTES;
-use crate::limits::byte_budget::RequestCapacity;
 use crate::limits::decoding::{FieldValue, fields};
+use crate::limits::memory::Reservation;
 use crate::rest::convert;
 use crate::service::etcd::{Elements, EtcdError, ListPart, Lists};
 use axum::body::Body;
@@ -170,7 +170,7 @@ struct Producer {
     gaps: VecDeque<(usize, Field)>,
     lists: Box<Lists>,
     /// The lists refer to the keys in the request.
-    _request: Arc<RequestCapacity>,
+    _request: Arc<Reservation>,
 }
 
 impl Producer {
@@ -189,7 +189,10 @@ impl Producer {
             let encode = move || {
                 let out = framing.encode(piece, field, elements, bytes);
                 drop(page);
-                frame.attach(out)
+                match frame {
+                    Some(frame) => frame.attach(out),
+                    None => out.into(),
+                }
             };
             return Ok(Some(if framing == Framing::Json { convert(bytes, encode).await } else { encode() }));
         }
@@ -221,7 +224,7 @@ impl Exchange<'_> {
         &self,
         reply: Reply,
         mut lists: Box<Lists>,
-        request: Arc<RequestCapacity>,
+        request: Arc<Reservation>,
     ) -> Result<Body, EtcdError> {
         let framing = match self.format {
             Format::Json => Framing::Json,

@@ -5,11 +5,9 @@ use super::decoder::{DecodeError, TXN};
 use super::format::Reply;
 use super::measurement::measure;
 use super::{Exchange, Format, Response, nested_txn};
-use crate::limits::byte_budget::{Metered, RequestCapacity};
-use crate::limits::memory::SMALL_BYTES;
-use crate::limits::request_queue::Need;
-use crate::limits::responses::{ResponseBody, ResponseCapacity, ResponseKind, wait_for_capacity};
-use crate::limits::uploads::Uploads;
+use crate::limits::memory::{Class, Reservation, SMALL_BYTES};
+use crate::limits::requests::{Metered, Need, Uploads};
+use crate::limits::responses::{ResponseBody, ResponseKind};
 use crate::rest::convert;
 use crate::service::etcd::{EtcdError, Listed};
 use axum::extract::Request;
@@ -30,7 +28,7 @@ fn body_error(status: tonic::Status) -> EtcdError {
 /// The response to a successful unary call.
 pub(crate) enum UnaryBody {
     /// An encoded message, with the capacity that it holds until the client has read it.
-    Whole(Vec<u8>, ResponseCapacity),
+    Whole(Vec<u8>, Reservation),
     /// A message that is read while it is sent. Its frames hold their own memory.
     Streamed(axum::body::Body),
 }
@@ -75,28 +73,27 @@ impl Exchange<'_> {
         kind: ResponseKind,
         bytes: usize,
         deadline: Instant,
-    ) -> Result<Option<ResponseCapacity>, EtcdError> {
+    ) -> Result<Option<Reservation>, EtcdError> {
         if kind == ResponseKind::Status {
             return Ok(None);
         }
-        let budget = &self.api.router.response_bytes;
-        let room = wait_for_capacity(budget, bytes, deadline).await;
-        room.map(Some).ok_or(EtcdError::TooManyRequests).inspect_err(|_| budget.count_rejection())
+        let budget = &self.api.router.memory;
+        let room = budget.wait_for_read(bytes, deadline).await;
+        room.map(Some).ok_or(EtcdError::TooManyRequests).inspect_err(|_| budget.count_rejected_response())
     }
 
     /// Reads a body to its end (BODY-1). Returns its only message, and the capacity that the message holds.
-    pub(super) async fn read_message(&self, mut request: Request) -> Result<(Bytes, Arc<RequestCapacity>), EtcdError> {
+    pub(super) async fn read_message(&self, mut request: Request) -> Result<(Bytes, Arc<Reservation>), EtcdError> {
         let (router, deadline) = (&self.api.router, self.deadlines.waiting);
         let not_one = || DecodeError::Malformed("this call needs exactly one message".into());
-        let (queue, length) = (&self.api.requests, request.body().size_hint().exact());
+        let (memory, length) = (&router.memory, request.body().size_hint().exact());
         let length = length.and_then(|length| usize::try_from(length).ok());
-        let mut ticket = queue.enter().ok_or(EtcdError::TooManyRequests)?;
+        let capacity = memory.empty(Class::Requests);
         let until = Instant::now() + Duration::from_millis(router.config.limits.timeout_ms_max);
         let uploads = request.extensions_mut().remove::<Uploads>().unwrap_or_default();
         let (mut decoder, mut found, mut received) = (self.decoder(&mut request), None, 0);
         let mut body = Metered::request(request, None, until).into_body();
-        let (first_window, stream_window) =
-            (router.budgets.first_window as usize, router.budgets.stream_window as usize);
+        let (first_window, stream_window) = (memory.sizes.first_window as usize, memory.sizes.stream_window as usize);
         for frames in 0_u64.. {
             // A compressed message is larger than its body.
             let held = received.max(found.as_ref().map_or(0, Bytes::len));
@@ -106,18 +103,16 @@ impl Exchange<'_> {
                 None => 0,
             };
             let bytes = expected.max(held) + decoder.element_bytes();
-            if bytes > 0 {
-                // Reading beyond the first frame lets the client send a whole window.
-                let waiting_bytes =
-                    if frames <= 1 && held <= first_window { first_window } else { held + stream_window };
-                let (need, started) = (Need { bytes, waiting_bytes, is_complete: found.is_some() }, Instant::now());
-                ticket = tokio::select! {
-                    biased;
-                    ticket = queue.cover(ticket, need, deadline) => ticket.ok_or(EtcdError::TooManyRequests)?,
-                    () = self.leader_absent() => return Err(EtcdError::NoLeader),
-                };
-                body.postpone(started.elapsed());
+            // Reading beyond the first frame lets the client send a whole window.
+            let window = if frames <= 1 && held <= first_window { first_window } else { held + stream_window };
+            let waiting_bytes = if bytes == 0 { window } else { bytes.min(window) };
+            let (need, started) = (Need { bytes, waiting_bytes, is_complete: found.is_some() }, Instant::now());
+            tokio::select! {
+                biased;
+                fits = memory.cover_request(&capacity, need, deadline) => fits.ok_or(EtcdError::TooManyRequests)?,
+                () = self.leader_absent() => return Err(EtcdError::NoLeader),
             }
+            body.postpone(started.elapsed());
             if found.is_none() {
                 decoder.expect(expected);
             }
@@ -141,7 +136,7 @@ impl Exchange<'_> {
         decoder.finish()?;
         // In JSON, an empty body stands for a message without fields.
         let message = found.or_else(|| (self.format == Format::Json).then(Bytes::new));
-        Ok((message.ok_or_else(not_one)?, ticket.capacity))
+        Ok((message.ok_or_else(not_one)?, Arc::new(capacity)))
     }
 
     /// Encodes a message as a whole.
@@ -150,7 +145,7 @@ impl Exchange<'_> {
     }
 
     /// Encodes a message in the capacity for which it has waited, if that suffices.
-    async fn encode_within(&self, reply: Reply, room: Option<ResponseCapacity>) -> Result<UnaryBody, EtcdError> {
+    async fn encode_within(&self, reply: Reply, room: Option<Reservation>) -> Result<UnaryBody, EtcdError> {
         let kind = self.call.operation.response;
         let (format, method, bytes) = (self.format, self.call.method, reply.encoded_len());
         let encode = move || {
@@ -158,7 +153,7 @@ impl Exchange<'_> {
             format.encode(method, reply, &mut encoded);
             encoded
         };
-        let room = room.filter(|room| room.covers(2 * bytes));
+        let room = room.filter(|room| room.covers_response(2 * bytes));
         let (encoded, room) = if format == Format::Grpc || bytes <= SMALL_BYTES {
             (encode(), room)
         } else {
@@ -167,23 +162,26 @@ impl Exchange<'_> {
             convert(bytes, move || (encode(), Some(room))).await
         };
         let capacity =
-            room.map_or_else(|| self.reserve(kind, encoded.len()), |room| Ok(room.resized(encoded.len())))?;
+            room.map_or_else(|| self.reserve(kind, encoded.len()), |room| Ok(room.into_response(encoded.len())))?;
         Ok(UnaryBody::Whole(encoded, capacity))
     }
 
     pub(super) fn response(&self, body: UnaryBody) -> Response {
+        let budget = &self.api.router.memory;
         let body = match body {
-            UnaryBody::Whole(encoded, capacity) => ResponseBody::reserved(self.format.unary_body(encoded), capacity),
-            UnaryBody::Streamed(body) => ResponseBody::streamed(body, &self.api.router.response_bytes),
+            UnaryBody::Whole(encoded, capacity) => {
+                ResponseBody::reserved(self.format.unary_body(encoded), budget, capacity)
+            }
+            UnaryBody::Streamed(body) => ResponseBody::streamed(body, budget),
         };
         self.format.response(StatusCode::OK, body)
     }
 
-    fn reserve(&self, kind: ResponseKind, bytes: usize) -> Result<ResponseCapacity, EtcdError> {
-        let budget = &self.api.router.response_bytes;
-        kind.reserve_for_client(budget, bytes).ok_or(EtcdError::TooManyRequests).inspect_err(|_| {
+    fn reserve(&self, kind: ResponseKind, bytes: usize) -> Result<Reservation, EtcdError> {
+        let budget = &self.api.router.memory;
+        budget.try_response(kind, bytes).ok_or(EtcdError::TooManyRequests).inspect_err(|_| {
             if kind == ResponseKind::Status {
-                budget.count_rejection();
+                budget.count_rejected_response();
             }
         })
     }

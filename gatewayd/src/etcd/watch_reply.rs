@@ -3,7 +3,7 @@
 use super::format::Encode;
 use super::json;
 use crate::grpc::{PREFIX_BYTES, append_message};
-use crate::limits::responses::WatchCapacity;
+use crate::limits::memory::Reservation;
 use crate::service::etcd::{EVENTS_FIELD, WatchReply};
 
 /// Space for the prefix, the header and the watch id.
@@ -36,7 +36,7 @@ impl Encode for WatchReply {
         out.extend_from_slice(b"]}");
     }
 
-    fn take_capacity(&mut self) -> Option<WatchCapacity> {
+    fn take_capacity(&mut self) -> Option<Reservation> {
         self.capacity.take()
     }
 }

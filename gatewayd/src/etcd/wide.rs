@@ -8,9 +8,9 @@ use super::Exchange;
 use super::calls::UnaryHandler;
 use super::format::{Encode, Reply};
 use crate::grpc::PREFIX_BYTES;
-use crate::limits::byte_budget::RequestCapacity;
+use crate::limits::memory::Reservation;
 use crate::limits::pauses;
-use crate::limits::responses::ClientResponses;
+use crate::limits::responses::Connection;
 use crate::service::etcd::{EtcdError, Listed};
 use crate::workers;
 use bytes::Bytes;
@@ -42,7 +42,7 @@ impl Exchange<'_> {
         &self,
         handler: UnaryHandler,
         message: Bytes,
-        capacity: Arc<RequestCapacity>,
+        capacity: Arc<Reservation>,
     ) -> Result<Listed<Reply>, EtcdError> {
         let (service, caller, bytes) = (self.api.service.clone(), self.auth.caller.clone(), message.len());
         let deadline = self.deadlines.execution(Instant::now());
@@ -52,7 +52,7 @@ impl Exchange<'_> {
             handler(&service, &caller, message, deadline).await.map(|listed| listed.map(encode))
         };
         // ONCE-2: the write keeps the age of its connection.
-        let call = pauses::serve(self.api.router.pauses.connection(), ClientResponses::current().scope(call));
+        let call = pauses::serve(self.api.router.pauses.connection(), Connection::current().scope(call));
         self.await_execution(bytes, workers::beside(call)).await
     }
 }

@@ -22,10 +22,10 @@ impl Backups for Handlers {
         let read =
             |timeout_ms| self.services.backups.read_backup(v1::ReadBackupRequest { timeout_ms, ..request.clone() });
         let page = Box::pin(async {
-            let mut turn = self.router.turn(request.timeout_ms)?;
+            let mut pending = self.router.pending_response(request.timeout_ms)?;
             // The pages of a backup are full, so their memory is reserved before the first attempt.
-            turn.wait(self.router.budgets.largest_page).await?;
-            turn.read(read).await
+            pending.wait(self.router.memory.sizes.largest_page).await?;
+            pending.read(read).await
         });
         self.measure(&operation::READ_BACKUP, page).await.map(charged)
     }

@@ -1,10 +1,11 @@
 //! Decompresses gRPC request messages before anything else reads them. Responses are never compressed.
 //!
-//! **Invariant.** A decompressed message counts against the request byte budget and never exceeds the maximum message
+//! **Invariant.** A decompressed message counts against the memory budget and never exceeds the maximum message
 //! size, because a small input can expand to gigabytes.
 
 use crate::grpc::PREFIX_BYTES;
-use crate::limits::byte_budget::RequestCapacity;
+use crate::limits::ledger::FULL;
+use crate::limits::memory::Reservation;
 use bytes::{Buf, Bytes, BytesMut};
 use flate2::read::{GzDecoder, ZlibDecoder};
 use http::{HeaderMap, HeaderValue};
@@ -75,10 +76,10 @@ fn inflate(
 }
 
 /// A body whose compressed messages are decompressed.
-pub struct Inflated<B> {
+pub(crate) struct Inflated<B> {
     body: B,
     encoding: Encoding,
-    capacity: Option<Arc<RequestCapacity>>,
+    capacity: Option<Arc<Reservation>>,
     /// The maximum message size, in bytes.
     max: usize,
     /// The buffered bytes of incomplete messages.
@@ -89,7 +90,7 @@ pub struct Inflated<B> {
 
 impl<B> Inflated<B> {
     /// Decompresses the messages of this body.
-    pub fn new(body: B, encoding: Encoding, capacity: Option<Arc<RequestCapacity>>, max: usize) -> Inflated<B> {
+    pub(crate) fn new(body: B, encoding: Encoding, capacity: Option<Arc<Reservation>>, max: usize) -> Inflated<B> {
         Inflated { body, encoding, capacity, max, buffer: BytesMut::new(), unchanged_left: 0 }
     }
 
@@ -116,12 +117,12 @@ impl<B> Inflated<B> {
         let (capacity, max) = (&self.capacity, self.max);
         let mut full = false;
         let message = inflate(self.encoding, &rest[..length], |bytes, more| {
-            full = !capacity.as_ref().is_none_or(|capacity| capacity.grow(more));
+            full = !capacity.as_ref().is_none_or(|capacity| capacity.try_grow(more, FULL));
             !full && bytes <= max
         });
         let message = match message {
             Ok(message) => message,
-            Err(_) if full => return Err(crate::limits::byte_budget::no_capacity().to_status()),
+            Err(_) if full => return Err(crate::limits::requests::no_capacity().to_status()),
             Err(error) => return Err(error.to_status()),
         };
         self.buffer.advance(PREFIX_BYTES + length);
@@ -175,7 +176,7 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::byte_budget::ByteBudget;
+    use crate::limits::memory::Budget;
     use axum::body::to_bytes;
     use flate2::Compression;
     use flate2::write::{GzEncoder, ZlibEncoder};
@@ -211,7 +212,7 @@ mod tests {
         encoding: Encoding,
         sent: &[u8],
         chunk: usize,
-        capacity: Option<Arc<RequestCapacity>>,
+        capacity: Option<Arc<Reservation>>,
     ) -> Result<Bytes, axum::Error> {
         let chunks: Vec<_> = sent.chunks(chunk).map(Bytes::copy_from_slice).collect();
         let chunks = chunks.into_iter().map(|chunk| Ok(Frame::data(chunk)));
@@ -246,7 +247,7 @@ mod tests {
         let gzip = |bytes: usize| framed(1, &compressed(Encoding::Gzip, &vec![0; bytes]));
         assert!(read(Encoding::Gzip, &gzip(MAX), 9999, None).await.is_ok());
         assert!(read(Encoding::Gzip, &gzip(MAX + 1), 9999, None).await.is_err());
-        let budget = ByteBudget::new(MAX / 2);
+        let budget = Budget::of_size(MAX / 2);
         let capacity = budget.reserve_request();
         assert!(read(Encoding::Gzip, &gzip(MAX), 9999, capacity).await.is_err());
         assert!(budget.reserve_request().is_some(), "the request's capacity is released");

@@ -214,7 +214,7 @@ impl Handlers {
         timeout_ms: u64,
         read: impl Fn(u64) -> F,
     ) -> GrpcResult<T> {
-        let response = Box::pin(async move { self.router.turn(timeout_ms)?.read(read).await });
+        let response = Box::pin(async move { self.router.pending_response(timeout_ms)?.read(read).await });
         self.measure(operation, response).await.map(charged)
     }
 }

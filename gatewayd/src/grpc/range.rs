@@ -27,8 +27,8 @@ struct RemainingRange {
 impl RemainingRange {
     /// Reads the next page, and returns its message.
     async fn next_page(&mut self, kv: &KvService) -> Result<Charged<Bytes>, ApiError> {
-        let mut turn = kv.router.turn(self.request.timeout_ms)?;
-        let page = kv.page_in_turn(&self.caller, &self.request, kv.router.page_items(self.left), &mut turn).await?;
+        let mut pending = kv.router.pending_response(self.request.timeout_ms)?;
+        let page = kv.page_in_turn(&self.caller, &self.request, kv.router.page_items(self.left), &mut pending).await?;
         let mixed_revisions = page.is_mixed();
         self.left = self.left.saturating_sub(page.items.len() as u64);
         match page.next {
@@ -39,7 +39,7 @@ impl RemainingRange {
             v1::RangeResponse { items: page.items, revision: page.revision, age_ms: page.age_ms, mixed_revisions };
         let mut encoded = Vec::new();
         append_message(&response, &mut encoded);
-        Ok(turn.finish(encoded.into()))
+        Ok(pending.finish(encoded.into()))
     }
 
     /// Returns the next frame, and whether another one follows.

@@ -25,7 +25,7 @@ fn encode(watch: &Watch, Message { revision, changes, more, stale, cluster_id, c
     }
     let len = u32::try_from(bytes.len() - PREFIX_BYTES).expect("a message is far smaller than 4 GiB");
     bytes[1..PREFIX_BYTES].copy_from_slice(&len.to_be_bytes());
-    // The watch budget is charged only for the length.
+    // The budget is charged only for the length.
     bytes.shrink_to_fit();
     if let Some(capacity) = capacity {
         capacity.pass_to_next_frame();

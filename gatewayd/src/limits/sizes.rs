@@ -1,8 +1,8 @@
 //! Applies the limits on the length of a key and on the number of items in a page.
 
 use mareedb_api::{ApiError, ErrorCode};
+use mareedb_config::Limits;
 use mareedb_config::bounds::KEY_BYTES_MAX;
-use mareedb_config::{Config, Limits};
 use std::fmt::Arguments;
 
 pub(crate) fn check_length(field: Arguments<'_>, key: &[u8], max: u64) -> Result<(), ApiError> {
@@ -20,11 +20,6 @@ pub(crate) fn etcd_key_bytes_max(limits: &Limits) -> u64 {
     }
     // A key and its value must fit in the rings together.
     limits.request_bytes_max.saturating_sub(limits.value_bytes_max).min(KEY_BYTES_MAX as u64)
-}
-
-/// Returns the memory for which the node sizes its budgets. The setting is 0 if the supervisor has found no limit.
-pub(crate) fn memory_bytes(config: &Config) -> u64 {
-    if config.limits.memory_bytes == 0 { 1 << 30 } else { config.limits.memory_bytes }
 }
 
 pub(crate) fn page_size(limit: u64, max: u64) -> u32 {

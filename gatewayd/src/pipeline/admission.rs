@@ -6,16 +6,19 @@
 
 use super::operation::{Operation, Rule, Shedding};
 use crate::auth::Client;
-use crate::limits::byte_budget::{self, RequestCapacity};
+use crate::limits::memory::{CALL_LEVEL, Class, Reservation, STREAM_LEVEL};
+use crate::limits::requests::{self, CALL_BYTES};
 use crate::router::Router;
 use mareedb_api::{ApiError, ErrorCode};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// The state of a long-lived etcd call, without its watches.
+const STREAM_BYTES: usize = 5 << 10;
 
 /// The reason why a request was not admitted.
 pub(crate) enum Rejection {
-    /// All slots or places are in use. The error is always the same, so a transport can encode it in advance.
+    /// No slot, or no memory for the call, is free. The error is always the same, so it can be encoded in advance.
     NoSlot,
     Other(ApiError),
 }
@@ -32,8 +35,9 @@ impl Rejection {
 /// What an admitted request holds until it has been served.
 pub(crate) struct Admitted {
     /// The capacity to which the body must be charged, if that was requested.
-    pub(crate) capacity: Option<Arc<RequestCapacity>>,
-    _place: Option<OwnedSemaphorePermit>,
+    pub(crate) capacity: Option<Arc<Reservation>>,
+    /// The memory of an etcd call's state.
+    _state: Option<Reservation>,
 }
 
 /// Admits a request. If `reserves_body` is set, it gets capacity for its body.
@@ -66,15 +70,15 @@ fn check_connection(router: &Router, client: &Client, operation: &Operation) -> 
 }
 
 fn check_load(router: &Router, shedding: Shedding, reserves_body: bool) -> Result<Admitted, Rejection> {
-    let take = |places: &Arc<Semaphore>| places.clone().try_acquire_owned().map_err(|_| Rejection::NoSlot);
-    let place = match shedding {
+    let reserve = |bytes, level| router.memory.try_reserve(Class::Calls, bytes, level).ok_or(Rejection::NoSlot);
+    let state = match shedding {
         Shedding::BySlots if router.admission.is_full() => return Err(Rejection::NoSlot),
         Shedding::Never | Shedding::BySlots => None,
-        Shedding::ByQueue => Some(take(&router.places.queued)?),
-        Shedding::ByLongLivedCalls => Some(take(&router.places.long_lived)?),
+        Shedding::ByQueue => Some(reserve(CALL_BYTES, CALL_LEVEL)?),
+        Shedding::ByLongLivedCalls => Some(reserve(STREAM_BYTES, STREAM_LEVEL)?),
     };
-    let reserve = || router.request_bytes.reserve_request().ok_or_else(|| Rejection::Other(byte_budget::no_capacity()));
-    Ok(Admitted { capacity: reserves_body.then(reserve).transpose()?, _place: place })
+    let body = || router.memory.reserve_request().ok_or_else(|| Rejection::Other(requests::no_capacity()));
+    Ok(Admitted { capacity: reserves_body.then(body).transpose()?, _state: state })
 }
 
 /// Records in the metrics that a request was rejected before it reached its handler.
@@ -109,13 +113,14 @@ mod tests {
     }
 
     #[test]
-    fn an_etcd_call_holds_a_place_of_its_kind() {
+    fn ram_1_etcd_streams_leave_memory_for_other_calls() {
         let router = TestNode::new(Config::default()).router;
         let client = Client::local(Transport::Plain);
         let admit = |operation| admit(&router, &client, &operation, false).ok();
+        let _streams: Vec<_> = std::iter::from_fn(|| admit(operation::ETCD_WATCH)).take(1 << 20).collect();
         let mut puts: Vec<_> = std::iter::from_fn(|| admit(operation::ETCD_PUT)).take(1 << 20).collect();
         let operations = [operation::ETCD_RANGE, operation::ETCD_WATCH, operation::ETCD_STATUS, operation::PUT];
-        assert_eq!(operations.map(|operation| admit(operation).is_some()), [false, true, true, true]);
+        assert_eq!(operations.map(|operation| admit(operation).is_some()), [false, false, true, true]);
         puts.pop();
         assert!(admit(operation::ETCD_RANGE).is_some());
     }

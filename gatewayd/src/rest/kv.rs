@@ -176,23 +176,23 @@ async fn versions(
         timeout_ms: params.timeout_ms(),
     };
     params.finish()?;
-    let (mut turn, encoding) = (app.router.turn(request.timeout_ms)?, params.encoding());
+    let (mut pending, encoding) = (app.router.pending_response(request.timeout_ms)?, params.encoding());
     loop {
-        if turn.has_missed() {
-            turn.wait(0).await?;
+        if pending.has_missed() {
+            pending.wait(0).await?;
         }
-        let request = v1::VersionsRequest { timeout_ms: turn.timeout_ms(), ..request.clone() };
-        let found = turn.attempt(std::pin::pin!(app.services.kv.versions(caller, request))).await?;
+        let request = v1::VersionsRequest { timeout_ms: pending.timeout_ms(), ..request.clone() };
+        let found = pending.attempt(std::pin::pin!(app.services.kv.versions(caller, request))).await?;
         let bytes = found.encoded_len();
-        if !turn.cover(bytes) {
+        if !pending.cover(bytes) {
             continue;
         }
         let document = convert(bytes, move || {
             Ok(Json::of(&Versions { changes: Change::all(&found.changes, encoding)?, more: found.more }))
         });
         let document = document.await.map_err(not_text)?;
-        if turn.cover(document.bytes()) {
-            return Ok(turn.finish(document).into_response());
+        if pending.cover(document.bytes()) {
+            return Ok(pending.finish(document).into_response());
         }
     }
 }
@@ -326,9 +326,9 @@ pub(super) async fn list(Context(app, caller): Context, params: Params) -> Resul
             crate::service::kv::continue_at(&mut request, revision, next);
         }
         let (limit, encoding) = (app.router.page_items(request.limit), params.encoding());
-        let mut turn = app.router.turn(request.timeout_ms)?;
+        let mut pending = app.router.pending_response(request.timeout_ms)?;
         loop {
-            let page = app.services.kv.page_in_turn(&caller, &request, limit, &mut turn).await?;
+            let page = app.services.kv.page_in_turn(&caller, &request, limit, &mut pending).await?;
             let is_mixed = page.is_mixed();
             let Page { items, revision, next_revision, next, age_ms, .. } = page;
             let token = next.map(|next| token::write(next_revision, &next));
@@ -339,9 +339,9 @@ pub(super) async fn list(Context(app, caller): Context, params: Params) -> Resul
             });
             let document = document.await.map_err(not_text)?;
             // Escaped text may take more memory than has been reserved.
-            if turn.cover(document.bytes()) {
+            if pending.cover(document.bytes()) {
                 let response = ([revision_header(revision)], staleness_headers(age_ms, is_mixed), document);
-                return Ok(turn.finish(response).into_response());
+                return Ok(pending.finish(response).into_response());
             }
         }
     };

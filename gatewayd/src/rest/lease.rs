@@ -90,7 +90,7 @@ pub(super) async fn get_lease(
         let request = lease_request(&id, &params, &headers)?;
         let read =
             |timeout_ms| app.services.leases.get_lease(&caller, v1::LeaseRequest { timeout_ms, ..request.clone() });
-        let Charged(lease, capacity) = app.router.turn(request.timeout_ms)?.read(read).await?;
+        let Charged(lease, capacity) = app.router.pending_response(request.timeout_ms)?.read(read).await?;
         Ok(Charged(json(&document(&lease, &params)?), capacity).into_response())
     };
     app.measure(&operation::READ_LEASES, response).await
@@ -106,7 +106,7 @@ pub(super) async fn list(Context(app, caller): Context, params: Params) -> Resul
         params.finish()?;
         let read =
             |timeout_ms| app.services.leases.list_leases(&caller, v1::ListLeasesRequest { timeout_ms, ..request });
-        let Charged(found, capacity) = app.router.turn(request.timeout_ms)?.read(read).await?;
+        let Charged(found, capacity) = app.router.pending_response(request.timeout_ms)?.read(read).await?;
         let leases = found.leases.iter().map(|lease| document(lease, &params));
         Ok(Charged(json(&Leases { leases: leases.collect::<Result<_, _>>()? }), capacity).into_response())
     };
@@ -153,7 +153,7 @@ pub(super) async fn holders(Context(app, caller): Context, uri: Uri, params: Par
         let name = name_of(&uri)?;
         let read =
             |timeout_ms| app.services.locks.holders(&caller, v1::HoldersRequest { name: name.clone(), timeout_ms });
-        let Charged(found, capacity) = app.router.turn(params.timeout_ms())?.read(read).await?;
+        let Charged(found, capacity) = app.router.pending_response(params.timeout_ms())?.read(read).await?;
         let document = json(&Holders::from_proto(&found, params.encoding()).map_err(not_text)?);
         Ok(Charged(document, capacity).into_response())
     };

@@ -24,7 +24,7 @@ impl Json {
     pub(super) fn of<T: Serialize>(document: &T) -> Json {
         Json(serde_json::to_vec(document).map(|mut body| {
             body.push(b'\n');
-            // The response budget is charged only for the length.
+            // The budget is charged only for the length.
             if body.len() > SMALL_BYTES {
                 body.shrink_to_fit();
             }

@@ -173,7 +173,7 @@ pub(super) async fn watch(
         if let Err(error) = &added {
             add_event(&mut out, "error", None, &error.to_body());
         }
-        // The watch budget is charged only for the length.
+        // The budget is charged only for the length.
         out.shrink_to_fit();
         Some((Ok::<_, Infallible>(out), added.is_ok().then(|| (watch, cluster, Vec::new()))))
     });

@@ -60,7 +60,7 @@ impl Router {
     /// Returns the limit on the conditions and operations of a transaction. Every replica needs memory to apply them,
     /// so the member with the least memory determines it.
     pub(crate) fn txn_elements_max(&self) -> usize {
-        self.budgets.txn_elements.min(self.peers_txn_elements.load(Ordering::Relaxed))
+        self.memory.sizes.txn_elements.min(self.peers_txn_elements.load(Ordering::Relaxed))
     }
 
     /// Replaces the limits that the other members have reported.

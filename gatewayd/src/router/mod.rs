@@ -44,12 +44,9 @@ pub(crate) use tickets::{Closed, TicketTime};
 
 use crate::daemons::Calls;
 use crate::limits::admission::{Admission, Kind, Slot};
-use crate::limits::byte_budget::ByteBudget;
-use crate::limits::large_values::LargeValues;
-use crate::limits::memory::{Budgets, body_bytes_max};
+use crate::limits::memory::{Budget, Sizes, body_bytes_max};
 use crate::limits::pauses::Pauses;
-use crate::limits::places::Places;
-use crate::limits::responses::{StreamBudget, Turn, WatchBudget};
+use crate::limits::responses::PendingResponse;
 use crate::limits::shutdown::Shutdown;
 use crate::limits::sizes::{check_length, page_size};
 use crate::peer::{CallError, Peers};
@@ -95,8 +92,6 @@ pub struct Router {
     read_indexes: Arc<ReadIndexes>,
     /// Limits the number of requests in flight.
     pub admission: Admission,
-    /// Limits the number of etcd calls.
-    pub(crate) places: Places,
     /// Slots for reads that wait for a future revision.
     revision_waits: Semaphore,
     leader_waits: outage::LeaderWaits,
@@ -104,18 +99,8 @@ pub struct Router {
     remote_elections: elections::RemoteElections,
     /// Slots for chain requests.
     chain_requests: Semaphore,
-    /// Byte budget for request bodies.
-    pub request_bytes: Arc<ByteBudget>,
-    /// Byte budget for responses that clients have not read yet.
-    pub response_bytes: Arc<ByteBudget>,
-    /// Predicts how much of that budget a transaction needs.
-    pub(crate) large_values: LargeValues,
-    /// Byte budget for watch messages.
-    pub watch_bytes: WatchBudget,
-    /// Memory for responses that are read page by page.
-    pub(crate) streams: StreamBudget,
-    /// The sizes of all memory budgets.
-    pub(crate) budgets: Budgets,
+    /// The memory of connections, requests, responses and watches.
+    pub(crate) memory: Arc<Budget>,
     /// The configuration that this process was started with.
     pub config: Config,
     /// Detects pauses of this node.
@@ -199,7 +184,6 @@ impl Router {
         }
         let slots_max = usize::try_from(config.limits.requests_in_flight_max).unwrap_or(usize::MAX);
         let target = Duration::from_millis(config.limits.queueing_target_ms);
-        let budgets = Budgets::of(&config);
         Arc::new_cyclic(|me| Router {
             me: me.clone(),
             read_indexes: ReadIndexes::over(peers.clone(), calls.clone()),
@@ -209,19 +193,13 @@ impl Router {
             sessions,
             session_openings: Default::default(),
             admission: Admission::new(slots_max, target),
-            places: Places::new(&config),
             revision_waits: Semaphore::new(slots_max.min(Semaphore::MAX_PERMITS)),
             leader_waits: outage::LeaderWaits::default(),
             transaction_waits: outage::TransactionWaits::default(),
             remote_elections: elections::RemoteElections::default(),
             chain_requests: Semaphore::new(chain::CHAIN_REQUESTS_MAX),
             shutdown: Shutdown::default(),
-            request_bytes: ByteBudget::new(budgets.requests),
-            response_bytes: ByteBudget::new(budgets.responses),
-            large_values: LargeValues::default(),
-            watch_bytes: WatchBudget::new(budgets.watches),
-            streams: StreamBudget::new(&budgets),
-            budgets,
+            memory: Budget::new(Sizes::of(&config)),
             access: crate::auth::Access::default(),
             audit: Arc::new(crate::auth::audit::Audit::new(&config)),
             disk_space: disk_space::DiskSpace::default(),
@@ -283,9 +261,9 @@ impl Router {
         )
     }
 
-    /// Starts a request's claim to the response budget, which ends after `timeout_ms`.
-    pub(crate) fn turn(&self, timeout_ms: u64) -> Result<Turn<'_>, ApiError> {
-        Ok(Turn::new(&self.response_bytes, &self.places.queued, self.deadline(timeout_ms)?))
+    /// Starts a response that may have to wait for memory, for up to `timeout_ms`.
+    pub(crate) fn pending_response(&self, timeout_ms: u64) -> Result<PendingResponse<'_>, ApiError> {
+        Ok(PendingResponse::new(&self.memory, self.deadline(timeout_ms)?))
     }
 
     /// Returns the latest cluster view from consensusd, or `None` if it has not reported one yet.

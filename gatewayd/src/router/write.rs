@@ -287,7 +287,6 @@ impl Router {
             return;
         }
         self.observe_revision(result.revision);
-        self.large_values.observe(write.txn, result);
         if write.partition.is_none() && self.is_partitioned() {
             self.metrics.partition_writes.count(group);
         }

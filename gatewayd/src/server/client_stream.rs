@@ -1,8 +1,10 @@
-//! Wraps a client socket. It adds a header timeout and a lingering close for HTTP/1, and repairs `:authority` for
-//! HTTP/2.
+//! Wraps a client socket. For HTTP/1, it adds a header timeout and a lingering close, and keeps hyper's read buffer
+//! within its reservation. For HTTP/2, it repairs `:authority`.
 
 use super::authority::Authority;
-use bytes::{Buf, BytesMut};
+use crate::limits::ledger::{FULL, Level, SPARE};
+use crate::limits::memory::Reservation;
+use bytes::{Buf, BufMut, BytesMut};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,9 +13,14 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
+use tokio_util::io::poll_read_buf;
 
 /// The time limit for receiving HTTP/1 request headers, measured from their first byte.
 const HEADERS_LIMIT: Duration = Duration::from_secs(10);
+
+/// The sizes of hyper's read buffer. It doubles whenever one read fills it, and an idle connection keeps it.
+const SMALL_BUFFER_BYTES: usize = 8 << 10;
+const LARGE_BUFFER_BYTES: usize = 32 << 10;
 
 /// After its last response, an HTTP/1 connection discards input until the client has been silent for this long.
 const LINGER_LIMIT: Duration = Duration::from_secs(2);
@@ -75,7 +82,7 @@ pub struct ClientStream<S> {
 }
 
 enum Protocol {
-    Http1(HeaderTimer),
+    Http1(HeaderTimer, ReadBuffer),
     Http2(Option<Authority>),
 }
 
@@ -87,11 +94,58 @@ struct HeaderTimer {
     timer: Option<Pin<Box<Sleep>>>,
 }
 
+/// Limits hyper's read buffer to the memory that the connection has reserved (RAM-1).
+struct ReadBuffer {
+    /// The connection's memory, or `None` if it is exempt.
+    memory: Option<Reservation>,
+    bytes: usize,
+    /// The number of earlier requests, and the bytes that have arrived of the next one's headers.
+    headers: (u64, usize),
+}
+
+impl ReadBuffer {
+    /// Reads less than would make hyper enlarge its buffer.
+    fn poll_read(
+        &self,
+        stream: &mut (impl AsyncRead + Unpin),
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<usize>> {
+        poll_read_buf(Pin::new(stream), context, &mut buffer.limit(self.bytes - 1))
+    }
+
+    /// Enlarges the buffer if headers need that, or if a body benefits from it and memory is plentiful.
+    fn on_read(&mut self, bytes: usize, requests: &Requests) -> io::Result<()> {
+        let earlier = if self.headers.0 == requests.started() { self.headers.1 } else { 0 };
+        self.headers = (requests.started(), if requests.are_open() { 0 } else { earlier + bytes });
+        if self.headers.1 > self.bytes {
+            return self.grow_to(2 * self.headers.1, FULL).ok_or_else(|| io::ErrorKind::OutOfMemory.into());
+        }
+        if bytes + 1 == self.bytes && self.bytes < LARGE_BUFFER_BYTES {
+            self.grow_to(LARGE_BUFFER_BYTES, SPARE);
+        }
+        Ok(())
+    }
+
+    fn grow_to(&mut self, bytes: usize, level: Level) -> bool {
+        // hyper may allocate twice the size that it needs.
+        let fits = self.memory.as_ref().is_none_or(|memory| memory.try_grow(2 * (bytes - self.bytes), level));
+        self.bytes = if fits { bytes } else { self.bytes };
+        fits
+    }
+}
+
 impl<S> ClientStream<S> {
-    /// Wraps an HTTP/1 connection.
-    pub fn http1(first_bytes: Vec<u8>, stream: S, requests: Arc<Requests>) -> ClientStream<S> {
+    /// Wraps an HTTP/1 connection, which holds `memory`.
+    pub(crate) fn http1(
+        first_bytes: Vec<u8>,
+        stream: S,
+        requests: Arc<Requests>,
+        memory: Option<Reservation>,
+    ) -> ClientStream<S> {
         let started_at = Some((Instant::now(), requests.started()));
-        let protocol = Protocol::Http1(HeaderTimer { requests, started_at, timer: None });
+        let buffer = ReadBuffer { memory, bytes: SMALL_BUFFER_BYTES, headers: (0, 0) };
+        let protocol = Protocol::Http1(HeaderTimer { requests, started_at, timer: None }, buffer);
         ClientStream { unread: first_bytes[..].into(), stream, protocol, lingering: None }
     }
 
@@ -135,21 +189,23 @@ impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
         let ClientStream { unread, stream, protocol, .. } = &mut *self;
         while unread.is_empty() {
             let before = buffer.filled().len();
-            let read = Pin::new(&mut *stream).poll_read(context, buffer);
             match protocol {
-                Protocol::Http1(headers) if read.is_pending() => {
-                    ready!(headers.poll_timeouts(context));
-                    return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+                Protocol::Http1(headers, limit) => {
+                    let Poll::Ready(bytes) = limit.poll_read(stream, context, buffer)? else {
+                        return headers.poll_timeouts(context).map(|()| Err(io::ErrorKind::TimedOut.into()));
+                    };
+                    headers.on_bytes();
+                    return Poll::Ready(limit.on_read(bytes, &headers.requests));
                 }
-                Protocol::Http1(headers) => headers.on_bytes(),
-                Protocol::Http2(Some(authority)) if buffer.filled().len() > before => {
+                Protocol::Http2(authority) => {
+                    ready!(Pin::new(&mut *stream).poll_read(context, buffer))?;
+                    let Some(authority) = authority.as_mut().filter(|_| buffer.filled().len() > before) else {
+                        return Poll::Ready(Ok(()));
+                    };
                     authority.correct(&buffer.filled()[before..], unread);
                     buffer.set_filled(before);
-                    continue;
                 }
-                Protocol::Http2(_) => {}
             }
-            return read;
         }
         let len = unread.len().min(buffer.remaining());
         buffer.put_slice(&unread[..len]);
@@ -175,7 +231,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
             ready!(Pin::new(&mut this.stream).poll_shutdown(context))?;
             // RFC 9112, 9.6: data arriving after the close would reset the connection, and the client would lose the
             // response.
-            if matches!(&this.protocol, Protocol::Http1(headers) if headers.requests.may_have_unread_body()) {
+            if matches!(&this.protocol, Protocol::Http1(headers, _) if headers.requests.may_have_unread_body()) {
                 this.lingering =
                     Some((Box::pin(sleep_until(Instant::now() + LINGER_LIMIT)), Instant::now() + LINGER_MAX));
                 return self.poll_shutdown(context);

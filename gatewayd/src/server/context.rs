@@ -63,7 +63,7 @@ impl ServerContext {
         is_etcd_grpc: bool,
     ) -> &'static str {
         tokio::select! {
-            () = watchdog.unread_response() => NOT_READING,
+            () = watchdog.must_close() => NOT_READING,
             () = self.until_outdated(client, renewals).then(|()| sleep(STOP_LIMIT)) => {
                 "the client certificate may no longer be valid"
             }

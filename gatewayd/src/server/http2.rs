@@ -8,8 +8,9 @@ use super::first_window::WithheldWindow;
 use super::middleware::{Gate, ReceivedBody};
 use super::serving::{LATE_FRAMES_MAX, PENDING_RESETS_MAX, PING_INTERVAL};
 use crate::limits::STREAMS_MAX;
+use crate::limits::memory::Sizes;
+use crate::limits::requests::Uploads;
 use crate::limits::responses::{OpenRequest, ResponseBody, Watchdog};
-use crate::limits::uploads::Uploads;
 use crate::rest::expects_continue;
 use crate::tls::Socket;
 use bytes::Bytes;
@@ -57,7 +58,8 @@ pub(super) async fn serve(
     watchdog: &Watchdog,
     closing: &Notify,
 ) -> ServeResult {
-    let (mut builder, budgets) = (h2::server::Builder::new(), *gate.budgets());
+    let (mut builder, Sizes { first_window, stream_window, waiting_requests, .. }) =
+        (h2::server::Builder::new(), *gate.sizes());
     builder
         .initial_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
@@ -67,9 +69,9 @@ pub(super) async fn serve(
         .max_local_error_reset_streams(Some(LATE_FRAMES_MAX));
     if etcd_grants.is_some() {
         builder
-            .initial_window_size(budgets.stream_window)
+            .initial_window_size(stream_window)
             // Requests that wait for memory must not use up the window of those that have it.
-            .initial_connection_window_size(ETCD_WINDOW_BYTES + u32::try_from(budgets.waiting_requests)?)
+            .initial_connection_window_size(ETCD_WINDOW_BYTES + u32::try_from(waiting_requests)?)
             .max_concurrent_streams(ETCD_STREAMS_MAX)
             .max_pending_accept_reset_streams(ETCD_STREAMS_MAX as usize);
     }
@@ -86,7 +88,7 @@ pub(super) async fn serve(
                 let is_head = request.method() == Method::HEAD;
                 let mut request = RequestBody::wrap(request);
                 if let Some(grants) = &etcd_grants {
-                    let (id, withheld) = (sender.stream_id().as_u32(), budgets.stream_window - budgets.first_window);
+                    let (id, withheld) = (sender.stream_id().as_u32(), stream_window - first_window);
                     request.body_mut().window = Some(WithheldWindow::new(grants.clone(), id, withheld));
                     request.extensions_mut().insert(uploads.clone());
                     executor.execute(respond_etcd(gate.call(request), sender, is_head));

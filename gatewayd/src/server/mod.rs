@@ -3,6 +3,7 @@
 pub(crate) mod admin_socket;
 pub mod authority;
 pub mod client_stream;
+mod connections;
 mod context;
 pub mod fast_path;
 mod first_window;
@@ -23,6 +24,7 @@ use crate::peer::frame::MAGIC;
 use crate::tls::{HANDSHAKE, Socket};
 use crate::workers::MovableStream;
 use client_stream::ClientStream;
+use connections::{ConnectionLimits, Setup};
 use fast_path::{ClientSocket, relay};
 use mareedb_config::TlsMode;
 use mareedb_planted::planted;
@@ -36,7 +38,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -76,8 +78,7 @@ pub enum Port {
 
 /// Serves one port until shutdown, then gives in-flight requests a grace period to finish.
 pub async fn serve(context: ServerContext, listener: TcpListener, gate: Gate) {
-    let slots = usize::try_from(context.router.config.limits.connections_max).unwrap_or(usize::MAX);
-    let slots = Arc::new(Semaphore::new(slots.min(Semaphore::MAX_PERMITS)));
+    let limits = ConnectionLimits::new(&context.router, gate.port());
     let mut connections = JoinSet::new();
     let mut stop = context.stop.clone();
     let mut paused = context.router.pauses.watch();
@@ -103,12 +104,12 @@ pub async fn serve(context: ServerContext, listener: TcpListener, gate: Gate) {
         };
         // ONCE-2: the worker cannot know that this thread has stalled while the connection waited.
         context.router.pauses.check();
+        let gate = gate.for_connection(queue.on_accepted());
+        let Some(setup) = limits.start_setup() else { continue };
         // The connection counts from now on, so that a shutdown keeps the peer streams until it has been served.
-        let connected = context.clients.subscribe();
-        // Peers need no slot, so one is acquired only once the connection is known to be a client's.
-        let (shared, gate, slots) = (context.clone(), gate.for_connection(queue.on_accepted()), slots.clone());
+        let (connected, shared, limits) = (context.clients.subscribe(), context.clone(), limits.clone());
         let connection = async move {
-            if let Err(error) = serve_connection(shared, stream, connected, gate, slots).await {
+            if let Err(error) = serve_connection(shared, stream, connected, gate, (&limits, setup)).await {
                 tracing::debug!(%error, "connection closed");
             }
         };
@@ -175,8 +176,8 @@ async fn with_setup_timeout<T>(context: &ServerContext, setup: impl Future<Outpu
     }
 }
 
-/// Serves an `admin.sock` connection through the REST or gRPC middleware. It needs no connection slot, so an operator
-/// can connect even when all are in use.
+/// Serves an `admin.sock` connection through the REST or gRPC middleware. It needs neither a slot nor memory, so an
+/// operator can always connect.
 pub(crate) async fn serve_admin(context: ServerContext, mut stream: Socket, [rest, grpc]: [Gate; 2]) -> ServeResult {
     let _client = context.clients.subscribe();
     let Some(Ok(first)) = with_setup_timeout(&context, first_bytes(&mut stream)).await else {
@@ -188,7 +189,7 @@ pub(crate) async fn serve_admin(context: ServerContext, mut stream: Socket, [res
         let stream = ClientStream::http2(first, stream, true);
         return serve_http(&context, stream, grpc, renewals, &watchdog, Protocol::Http2).await;
     }
-    let stream = ClientStream::http1(first, stream, rest.requests());
+    let stream = ClientStream::http1(first, stream, rest.requests(), None);
     serve_http(&context, stream, rest, renewals, &watchdog, Protocol::Http1).await
 }
 
@@ -197,7 +198,7 @@ async fn serve_connection(
     mut stream: MovableStream,
     connected: watch::Receiver<()>,
     gate: Gate,
-    slots: Arc<Semaphore>,
+    (limits, setup): (&ConnectionLimits, Setup),
 ) -> ServeResult {
     let (port, tcp) = (gate.port(), &*stream.get()?);
     tcp.set_nodelay(true)?;
@@ -205,13 +206,14 @@ async fn serve_connection(
     // On a peer stream this affects only replies, since nothing else is sent on an accepted connection.
     SockRef::from(tcp).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
     let renewals = context.peers.tls.renewals();
+    // The maximum request timeout also limits how long a client may take to read a response.
+    let limit = Duration::from_millis(context.router.config.limits.timeout_ms_max);
+    let watchdog = Watchdog::new(limit);
     // The future is boxed because the handshake briefly needs several kilobytes.
-    let Some((stream, client, first)) =
-        with_setup_timeout(&context, Box::pin(open(&context, stream, port))).await.transpose()?.flatten()
-    else {
-        return Ok(());
-    };
+    let opened = Box::pin(limits.unless_evicted(&watchdog, with_setup_timeout(&context, open(&context, stream, port))));
+    let Some((stream, client, first)) = opened.await.flatten().transpose()?.flatten() else { return Ok(()) };
     if port == Port::Grpc && first == MAGIC {
+        let _memory = setup.into_memory();
         drop(connected);
         let serving = Box::pin(peer::serve(&context, stream, client, renewals));
         tokio::select! {
@@ -220,16 +222,13 @@ async fn serve_connection(
         }
         return Ok(());
     }
-    // Close connections beyond limits.connections_max immediately, so that the client can try another node.
-    let Ok(_slot) = slots.try_acquire_owned() else {
+    // A connection beyond a limit is closed immediately, so that the client can try another node.
+    let Some((_slot, memory)) = limits.admit(setup, first == PREFACE, client.transport != Transport::Plain) else {
         return Ok(());
     };
     let gate = gate.with_client(Arc::new(client));
-    // The maximum request timeout also limits how long a client may take to read a response.
-    let limit = Duration::from_millis(context.router.config.limits.timeout_ms_max);
-    let watchdog = Watchdog::new(limit);
     if first != PREFACE {
-        let stream = ClientStream::http1(first, stream, gate.requests());
+        let stream = ClientStream::http1(first, stream, gate.requests(), Some(memory));
         return serve_http(&context, stream, gate, renewals, &watchdog, Protocol::Http1).await;
     }
     if port == Port::Etcd && *context.blocked.borrow() {
@@ -243,7 +242,7 @@ async fn serve_connection(
     let ((near, far), etcd) = (relay::pipe(), gate.etcd_api());
     let protocol = if etcd.is_some() { Protocol::Etcd(far.grants()) } else { Protocol::Http2 };
     let client = gate.client().clone();
-    let socket = ClientSocket::new(context.kv.clone(), etcd, client.clone(), stream, near, watchdog.responses());
+    let socket = ClientSocket::new(context.kv.clone(), etcd, client.clone(), stream, near, watchdog.connection());
     // Most requests do not involve hyper, so the fast path runs in a separate task, which is aborted with this one.
     let mut serving = JoinSet::new();
     serving.spawn(pauses::serve(gate.connected_at(), socket.run()));

@@ -132,8 +132,8 @@ pub(crate) async fn attest(
     request: v1::AttestRequest,
 ) -> Result<Charged<v1::Attestation>, ApiError> {
     let read = |timeout_ms| read_attested(router, caller, v1::AttestRequest { timeout_ms, ..request.clone() });
-    let turn = router.turn(request.timeout_ms)?;
-    turn.read(read).await
+    let pending = router.pending_response(request.timeout_ms)?;
+    pending.read(read).await
 }
 
 async fn read_attested(
@@ -213,15 +213,15 @@ mod tests {
         config.cluster.bft_mode = true;
         let mut node = TestNode::new(config);
         node.set_leaders(1, 1);
-        let (router, budget) = (node.router.clone(), node.router.response_bytes.clone());
+        let (router, budget) = (node.router.clone(), node.router.memory.clone());
         let request = v1::AttestRequest { key: "k".into(), nonce: "nonce".into(), timeout_ms: 60_000 };
         let mut read =
             Box::pin(async { attest(&router, Caller::internal(), request).await.map(|it| it.0.value.len()) });
-        assert!(budget.reserve(2 * budget.max(), usize::MAX));
+        let others = budget.fill(crate::limits::memory::Class::Responses, 200);
         let first = node.next_call(read.as_mut()).await;
         node.consensus_sends(&response_to(&first));
         assert!(futures::poll!(read.as_mut()).is_pending() && node.has_no_call());
-        budget.release(2 * budget.max());
+        drop(others);
         let second = node.next_call(read.as_mut()).await;
         node.consensus_sends(&response_to(&second));
         assert_eq!(read.await.unwrap(), VALUE_BYTES);

@@ -250,7 +250,7 @@ impl NodeStats {
             put_reserve_bytes: Some(self.router.disk_space.local().put_reserve),
             delete_reserve_bytes: Some(self.router.disk_space.local().delete_reserve),
             etcd,
-            etcd_txn_elements_max: Some(self.router.budgets.txn_elements as u64),
+            etcd_txn_elements_max: Some(self.router.memory.sizes.txn_elements as u64),
             ..v1::VitalsResponse::default()
         }
     }

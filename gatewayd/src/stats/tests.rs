@@ -221,5 +221,5 @@ async fn a_peer_limits_etcd_transactions_for_as_long_as_it_is_a_member() {
     alone.members.truncate(1);
     node.consensus_sends(&FromConsensus::View(Box::new(alone)));
     poll(&node, &stats).await;
-    assert_eq!(node.router.txn_elements_max(), node.router.budgets.txn_elements);
+    assert_eq!(node.router.txn_elements_max(), node.router.memory.sizes.txn_elements);
 }

@@ -39,6 +39,8 @@ pub(crate) const HANDSHAKE: u8 = 0x16;
 const HANDSHAKES: (u32, Duration) = (256, Duration::from_millis(4));
 /// A handshake that the rate limit would delay for longer than this is rejected.
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(5);
+/// The limit on the encrypted bytes that wait for a client. They count as the memory of its connection.
+const UNSENT_BYTES_MAX: usize = 32 << 10;
 /// The time before the expiry of its certificate at which an etcd client is asked to reconnect.
 const RECONNECT_MARGIN: Duration = Duration::from_secs(5);
 
@@ -265,7 +267,10 @@ impl Tls {
         };
         let exchanges = if is_node { &self.node_exchanges } else { &self.client_exchanges };
         let exchange = move || check_connected(handshake.io.get_ref()).map(|()| handshake.into_stream(config));
-        let stream = async { exchanges.run(exchange).await??.await }.await.inspect_err(count_failure)?;
+        let mut stream = async { exchanges.run(exchange).await??.await }.await.inspect_err(count_failure)?;
+        if !is_node {
+            stream.get_mut().1.set_buffer_limit(Some(UNSENT_BYTES_MAX));
+        }
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| match is_etcd_client {
             true => node.etcd_client_certificate(chain, wall_ms() / 1_000),
             false => node.client_certificate(chain),

@@ -19,7 +19,7 @@ use std::time::Duration;
 use tonic::Code;
 
 /// Streamed responses then have 9 MiB, a sort has 3 MiB, and requests have 8 MiB.
-const LITTLE_MEMORY: &str = "[limits]\nmemory_bytes = 67108864\n";
+pub(super) const LITTLE_MEMORY: &str = "[limits]\nmemory_bytes = 67108864\n";
 
 fn range(prefix: &str) -> pb::RangeRequest {
     pb::RangeRequest { key: bytes(prefix), range_end: after_prefix(prefix.as_bytes()), ..Default::default() }
@@ -237,7 +237,7 @@ async fn etcd_20_a_slow_client_gets_one_revision_despite_a_restart_and_a_compact
     assert_lists(unread, &expected).await;
 }
 
-fn gateway_heap_mib(node: &Node) -> u64 {
+pub(super) fn gateway_heap_mib(node: &Node) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.daemon_pid("gatewayd").unwrap())).unwrap();
     let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB")).unwrap();
     kib.parse::<u64>().unwrap() >> 10

@@ -11,6 +11,7 @@ mod import_file;
 mod kubernetes;
 mod large;
 mod long_keys;
+mod memory;
 mod monitoring;
 mod operations;
 mod protocol;

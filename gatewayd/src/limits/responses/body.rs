@@ -1,10 +1,9 @@
 //! A response body that is written in chunks.
 
-use super::capacity::{ResponseCapacity, ResponseKind};
 use super::client::{CLIENT, Client, Connection, OpenRequest, UnwrittenChunks};
+use super::kinds::{ResponseKind, SHORT_LEVEL};
 use super::no_capacity;
-use super::watches::{Backlog, Eviction, WatchBudget};
-use crate::limits::byte_budget::ByteBudget;
+use crate::limits::memory::{Backlog, Budget, Class, Holder, OVERHEAD_BYTES, Reservation};
 use axum::body::Body;
 use bytes::Bytes;
 use http::HeaderMap;
@@ -21,36 +20,14 @@ pub(super) const CHUNK_BYTES: usize = 16 << 10;
 /// disconnected.
 pub(super) const HTTP1_CHUNK_BYTES: usize = 128 << 10;
 
-/// The capacity held by a chunk.
-pub(super) enum ChunkCapacity {
-    /// The chunk is the entire response.
-    Whole(ResponseCapacity),
-    /// All chunks of a response share the capacity, because each keeps the whole response in memory.
-    Shared(Arc<ResponseCapacity>),
-}
-
-impl ChunkCapacity {
-    fn get(&self) -> &ResponseCapacity {
-        match self {
-            ChunkCapacity::Whole(capacity) => capacity,
-            ChunkCapacity::Shared(capacity) => capacity,
-        }
-    }
-
-    pub(super) fn into_shared(self) -> Arc<ResponseCapacity> {
-        match self {
-            ChunkCapacity::Whole(capacity) => Arc::new(capacity),
-            ChunkCapacity::Shared(capacity) => capacity,
-        }
-    }
-}
-
 /// A chunk of a response. hyper drops it once it is written or abandoned.
 pub(super) struct Chunk {
     pub(super) bytes: Bytes,
+    connection: Arc<Connection>,
     /// The chunk counter of a long HTTP/2 response, or `None` if the connection's counter is used.
     pub(super) unwritten: Option<Arc<UnwrittenChunks>>,
-    pub(super) capacity: ChunkCapacity,
+    /// All chunks of a frame share its memory, because each keeps the whole frame alive.
+    capacity: Option<Arc<Reservation>>,
 }
 
 impl AsRef<[u8]> for Chunk {
@@ -61,10 +38,10 @@ impl AsRef<[u8]> for Chunk {
 
 impl Drop for Chunk {
     fn drop(&mut self) {
-        if let Some(backlog) = &self.capacity.get().backlog {
-            backlog.on_progress();
+        if let Some(capacity) = &self.capacity {
+            capacity.on_progress();
         }
-        let connection = &self.capacity.get().connection.unwritten;
+        let connection = &self.connection.unwritten;
         let Some(unwritten) = &self.unwritten else {
             connection.on_written();
             return;
@@ -85,7 +62,7 @@ pub struct ResponseBody {
 }
 
 pub(super) struct Outgoing {
-    pub(super) budget: Arc<ByteBudget>,
+    pub(super) budget: Arc<Budget>,
     pub(super) kind: ResponseKind,
     pub(super) connection: Arc<Connection>,
     http1: bool,
@@ -95,7 +72,7 @@ pub(super) struct Outgoing {
     /// The unwritten chunks of an HTTP/2 response, set once it turns out to be long.
     pub(super) unwritten: Option<Arc<UnwrittenChunks>>,
     /// Capacity reserved for a body of known length, held here until the body yields its data.
-    pub(super) capacity: Option<ResponseCapacity>,
+    pub(super) capacity: Option<Reservation>,
     pub(super) data_left: Option<Data>,
     /// Number of bytes handed to hyper.
     pub(super) yielded_bytes: usize,
@@ -108,47 +85,49 @@ pub(super) struct Outgoing {
 /// Body data that has yet to be split into chunks, with its capacity.
 pub(super) struct Data {
     pub(super) bytes: Bytes,
-    pub(super) capacity: ChunkCapacity,
+    capacity: Option<Arc<Reservation>>,
 }
 
 impl ResponseBody {
     /// Wraps a body and charges it to the budget. Returns `None` if its length is known and does not fit. A body of
-    /// unknown length, as in gRPC, reserves capacity as its data arrives and can still report a failure in its
-    /// trailers.
-    pub fn with_capacity(body: Body, budget: &Arc<ByteBudget>, kind: ResponseKind) -> Option<ResponseBody> {
-        let exact = body.size_hint().exact();
-        if exact == Some(0) {
-            return Some(ResponseBody::small(body));
-        }
-        let mut capacity = None;
-        if let Some(bytes) = exact {
-            let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-            capacity = kind.reserve_for_client(budget, bytes);
-            if capacity.is_none() {
-                budget.count_rejection();
-                return None;
+    /// unknown length, as in gRPC, reserves memory as its data arrives and can still report a failure in its trailers.
+    pub(crate) fn new(body: Body, budget: &Arc<Budget>, kind: ResponseKind) -> Option<ResponseBody> {
+        match body.size_hint().exact() {
+            Some(0) => Some(ResponseBody::small(body)),
+            Some(bytes) => {
+                let capacity = budget.try_response(kind, usize::try_from(bytes).unwrap_or(usize::MAX));
+                if capacity.is_none() {
+                    budget.count_rejected_response();
+                }
+                Some(ResponseBody::reserved(body, budget, capacity?))
             }
+            None if kind == ResponseKind::Watch => Some(ResponseBody::evictable(body, budget, Holder::WatchStream)),
+            None => Some(ResponseBody::charged(body, budget, kind, None)),
         }
-        Some(ResponseBody::charged(body, budget.clone(), kind, capacity))
     }
 
     /// Wraps a body with a single data frame, for which `capacity` has been reserved.
-    pub(crate) fn reserved(body: Body, capacity: ResponseCapacity) -> ResponseBody {
-        ResponseBody::charged(body, capacity.budget.clone(), capacity.kind, Some(capacity))
+    pub(crate) fn reserved(body: Body, budget: &Arc<Budget>, capacity: Reservation) -> ResponseBody {
+        ResponseBody::charged(body, budget, ResponseKind::Read, Some(capacity))
     }
 
     /// Wraps a body whose frames hold their own memory, so that only its client's progress is monitored.
-    pub(crate) fn streamed(body: Body, budget: &Arc<ByteBudget>) -> ResponseBody {
-        ResponseBody::charged(body, budget.clone(), ResponseKind::Streamed, None)
+    pub(crate) fn streamed(body: Body, budget: &Arc<Budget>) -> ResponseBody {
+        ResponseBody::charged(body, budget, ResponseKind::Streamed, None)
     }
 
-    fn charged(body: Body, budget: Arc<ByteBudget>, kind: ResponseKind, capacity: Option<ResponseCapacity>) -> Self {
+    /// Wraps the messages of an etcd stream, which must never be reset.
+    pub(crate) fn for_etcd_stream(body: Body, budget: &Arc<Budget>) -> ResponseBody {
+        ResponseBody::evictable(body, budget, Holder::EtcdStream)
+    }
+
+    fn charged(body: Body, budget: &Arc<Budget>, kind: ResponseKind, capacity: Option<Reservation>) -> ResponseBody {
         let client = CLIENT.try_with(|client| (client.connection.clone(), client.stream.is_none()));
         let (connection, http1) = client.unwrap_or_default();
         ResponseBody {
             body,
             outgoing: Some(Outgoing {
-                budget,
+                budget: budget.clone(),
                 kind,
                 connection,
                 http1,
@@ -165,26 +144,15 @@ impl ResponseBody {
         }
     }
 
-    /// Wraps the message stream of a watch and charges it to the watch budget.
-    pub fn for_watch(body: Body, budget: &WatchBudget) -> Option<ResponseBody> {
-        ResponseBody::evictable(body, budget, Eviction::ResetStream)
-    }
-
-    /// Like [`ResponseBody::for_watch`], but for a stream that must never be reset.
-    pub(crate) fn for_etcd_stream(body: Body, budget: &WatchBudget) -> Option<ResponseBody> {
-        ResponseBody::evictable(body, budget, Eviction::CloseSharedConnection)
-    }
-
-    fn evictable(body: Body, budget: &WatchBudget, over_http2: Eviction) -> Option<ResponseBody> {
-        let mut response = ResponseBody::with_capacity(body, &budget.bytes, ResponseKind::Read)?;
-        // A body of known length is an error, and not a stream.
-        if let Some(outgoing) = response.outgoing.as_mut().filter(|outgoing| outgoing.capacity.is_none()) {
-            let eviction = if outgoing.http1 { Eviction::CloseConnection } else { over_http2 };
-            let backlog = budget.new_backlog(outgoing.connection.clone(), eviction);
+    fn evictable(body: Body, budget: &Arc<Budget>, over_http2: Holder) -> ResponseBody {
+        let mut response = ResponseBody::charged(body, budget, ResponseKind::Watch, None);
+        if let Some(outgoing) = &mut response.outgoing {
+            let holder = if outgoing.http1 { Holder::WatchConnection } else { over_http2 };
+            let backlog = budget.new_backlog(Class::Events, outgoing.connection.clone(), holder);
             let _ = CLIENT.try_with(|client| client.serve_watch(&backlog));
             outgoing.backlog = Some(backlog);
         }
-        Some(response)
+        response
     }
 
     /// Wraps a body that is too short to be charged to the budget.
@@ -217,19 +185,13 @@ impl ResponseBody {
 
 impl Outgoing {
     pub(super) fn next_chunk(&mut self) -> Option<Bytes> {
-        let mut data = self.data_left.take()?;
-        let max = self.chunk_bytes_max;
-        let (bytes, capacity) = if data.bytes.len() <= max {
-            (data.bytes, data.capacity)
-        } else {
-            let bytes = data.bytes.split_to(max);
-            let capacity = data.capacity.into_shared();
-            self.data_left = Some(Data { bytes: data.bytes, capacity: ChunkCapacity::Shared(capacity.clone()) });
-            (bytes, ChunkCapacity::Shared(capacity))
-        };
+        let Data { mut bytes, capacity } = self.data_left.take()?;
+        if bytes.len() > self.chunk_bytes_max {
+            self.data_left = Some(Data { bytes: bytes.split_off(self.chunk_bytes_max), capacity: capacity.clone() });
+        }
         self.yielded_bytes = self.yielded_bytes.saturating_add(bytes.len());
         let unwritten = self.count_chunk();
-        Some(Bytes::from_owner(Chunk { bytes, unwritten, capacity }))
+        Some(Bytes::from_owner(Chunk { bytes, connection: self.connection.clone(), unwritten, capacity }))
     }
 
     /// Counts a chunk handed to hyper against its stream or its connection. Most responses are a single chunk that ends
@@ -258,21 +220,31 @@ impl Outgoing {
         if data.is_empty() {
             return true;
         }
-        let capacity = if let Some(backlog) = &self.backlog {
-            let reserved = CLIENT.try_with(|client| client.next_message.take()).ok().flatten();
-            ResponseCapacity::for_watch(&self.budget, &self.connection, backlog, (data.len(), reserved))
+        let capacity = if self.kind == ResponseKind::Streamed {
+            None
         } else {
-            let passed = || CLIENT.try_with(|client| client.stream.as_ref()?.next_frame.take()).ok().flatten();
-            let reserved = self.capacity.take().or_else(passed).map(|capacity| capacity.resized(data.len()));
-            let reserve = || self.kind.reserve(&self.budget, &self.connection, data.len());
-            reserved.or_else(reserve).map(ResponseCapacity::into_unsent)
+            let Some(capacity) = self.reserve(data.len()) else { return false };
+            Some(Arc::new(capacity))
         };
-        let Some(capacity) = capacity else {
-            self.budget.count_rejection();
-            return false;
-        };
-        self.data_left = Some(Data { bytes: data, capacity: ChunkCapacity::Whole(capacity) });
+        self.data_left = Some(Data { bytes: data, capacity });
         true
+    }
+
+    /// Returns the memory of a data frame, which its producer has usually reserved.
+    fn reserve(&mut self, bytes: usize) -> Option<Reservation> {
+        let passed = self.capacity.take().or_else(|| CLIENT.try_with(|client| client.next_frame.take()).ok()?);
+        if let Some(backlog) = &self.backlog {
+            // A message without events, or of a call other than a watch, has not waited for memory.
+            let capacity =
+                passed.or_else(|| self.budget.try_reserve(Class::Events, bytes + OVERHEAD_BYTES, SHORT_LEVEL))?;
+            capacity.fit_message(bytes);
+            return Some(capacity.into_backlog(backlog));
+        }
+        let capacity = passed.or_else(|| self.budget.try_response(self.kind, bytes));
+        if capacity.is_none() {
+            self.budget.count_rejected_response();
+        }
+        Some(capacity?.into_response(bytes))
     }
 
     /// Polls whether the response may end. A long response waits until all chunks are written, because only an open

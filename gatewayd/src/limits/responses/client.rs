@@ -1,15 +1,12 @@
 //! Tracks the client that a task serves, and the response chunks not yet written to it.
 
-use super::capacity::{ResponseCapacity, ResponseKind};
-use super::streamed::Pool;
-use super::watches::{Backlog, Eviction, WatchCapacity};
-use crate::limits::byte_budget::ByteBudget;
 use crate::limits::ledger::Ledger;
+use crate::limits::memory::{Backlog, CLASSES, Holder, Reservation};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use std::cell::{Cell, OnceCell};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
@@ -29,26 +26,20 @@ pub(super) struct Client {
     /// The HTTP/2 stream, or `None` if the task serves the whole connection. Such a task produces responses only over
     /// HTTP/1.1.
     pub(super) stream: Option<Stream>,
-    /// The capacity that a watch has reserved for the frame that it is about to yield.
-    pub(super) next_message: Cell<Option<WatchCapacity>>,
+    /// The memory that the producer of a body has reserved for the frame that it is about to yield.
+    pub(super) next_frame: Cell<Option<Reservation>>,
 }
 
 /// State shared by all responses on a connection.
 #[derive(Default)]
-pub(super) struct Connection {
+pub(crate) struct Connection {
     /// Unwritten chunks. Over HTTP/2 the count covers only short responses, whose streams have ended, but the progress
     /// time covers all responses.
     pub(super) unwritten: UnwrittenChunks,
-    /// The part of the budget that this connection's responses have reserved.
-    pub(super) share: Ledger,
-    /// This connection's share of the memory for streamed responses.
-    pub(super) frames: OnceLock<Pool>,
-    /// The large responses, and the frames of streamed ones, that wait for the client.
-    pub(super) unsent_frames: UnwrittenChunks,
-    /// Whether the connection is among the holders of the response budget.
-    pub(super) is_holder: AtomicBool,
-    /// Notified when a stream's chunks can be freed only by closing the connection.
-    pub(super) must_close: Notify,
+    /// What this connection has reserved of each class of memory.
+    pub(in crate::limits) shares: [Ledger; CLASSES],
+    /// Notified when memory can be freed only by closing the connection.
+    pub(in crate::limits) must_close: Notify,
     /// Has one receiver for each request whose response is not complete.
     pub(super) requests: watch::Sender<()>,
 }
@@ -66,43 +57,30 @@ impl OpenRequest {
     }
 }
 
-/// A handle to a connection's response accounting, for code that serves some of its requests without hyper.
-#[derive(Clone)]
-pub struct ClientResponses(pub(super) Arc<Connection>);
-
-impl ClientResponses {
-    /// Returns the connection that this task serves.
-    pub(crate) fn current() -> ClientResponses {
-        ClientResponses(CLIENT.try_with(|client| client.connection.clone()).unwrap_or_default())
+impl Connection {
+    /// Returns the connection that this task serves, or a new one if there is none.
+    pub(crate) fn current() -> Arc<Connection> {
+        CLIENT.try_with(|client| client.connection.clone()).unwrap_or_default()
     }
 
-    /// Reserves capacity for a response. If there is none, counts a rejection and returns `None`.
-    pub(crate) fn reserve(
-        &self,
-        kind: ResponseKind,
-        budget: &Arc<ByteBudget>,
-        bytes: usize,
-    ) -> Option<ResponseCapacity> {
-        let capacity = kind.reserve(budget, &self.0, bytes);
-        if capacity.is_none() {
-            budget.count_rejection();
-        }
-        capacity
+    /// Returns the last time that the client has accepted a part of any response.
+    pub(in crate::limits) fn last_progress(&self) -> Instant {
+        self.unwritten.last_progress()
     }
 
     /// Runs `work` on behalf of the connection, which is then charged for its responses.
-    pub(crate) fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
-        CLIENT.scope(Client::connection(self.0), work)
+    pub(crate) fn scope<F: Future>(self: Arc<Self>, work: F) -> impl Future<Output = F::Output> {
+        CLIENT.scope(Client::connection(self), work)
     }
 
     /// Records that the client has accepted more of a response.
     pub(crate) fn on_progress(&self) {
-        self.0.unwritten.set_progress(Instant::now());
+        self.unwritten.set_progress(Instant::now());
     }
 
     /// Counts a request as open until the value is dropped.
     pub(crate) fn open_request(&self) -> OpenRequest {
-        OpenRequest { _receiver: self.0.requests.subscribe() }
+        OpenRequest { _receiver: self.requests.subscribe() }
     }
 }
 
@@ -117,8 +95,6 @@ pub(super) struct Stream {
     pub(super) stuck_since: Cell<Option<Instant>>,
     /// Set if the stream is a watch.
     pub(super) backlog: OnceCell<Arc<Backlog>>,
-    /// The capacity that the producer of the body has reserved for its next frame.
-    pub(super) next_frame: Cell<Option<ResponseCapacity>>,
 }
 
 /// Response chunks that hyper holds but has not yet written to the socket.
@@ -201,7 +177,7 @@ impl Client {
 
     /// Creates the state for a task that serves the whole connection.
     pub(super) fn connection(connection: Arc<Connection>) -> Client {
-        Client { connection, stream: None, next_message: Cell::new(None) }
+        Client { connection, stream: None, next_frame: Cell::new(None) }
     }
 
     /// Records that hyper received the single chunk of a short response. The chunk is counted only once it is passed
@@ -248,7 +224,7 @@ impl Client {
     /// Returns whether a stalled stream may be reset, instead of losing its connection.
     pub(super) fn may_reset(&self) -> bool {
         let backlog = self.stream.as_ref().and_then(|stream| stream.backlog.get());
-        backlog.is_none_or(|backlog| backlog.eviction == Eviction::ResetStream)
+        backlog.is_none_or(|backlog| backlog.holder == Holder::WatchStream)
     }
 
     /// Returns the unwritten chunks if the stream carries a long response.

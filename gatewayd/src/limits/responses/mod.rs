@@ -1,8 +1,8 @@
 //! Limits the memory that a node holds for responses, and how long it waits for clients that do not read them.
 //!
-//! A response holds capacity from the byte budget until it is written to the socket. The request's admission slot is
-//! released as soon as the response is ready, so without this budget a few stalled clients could exhaust memory. Each
-//! connection is limited to a share of the budget. A read whose response does not fit waits its turn.
+//! A response holds its reservation until it is written to the socket. The request's admission slot is released as
+//! soon as the response is ready, so a few stalled clients could otherwise exhaust memory. Each connection is limited
+//! to a share of that memory. A read whose response does not fit waits its turn.
 //!
 //! A response is written in chunks, and each written chunk shows that the client is still reading. hyper does not poll
 //! a body while the HTTP/2 window is closed, so the enclosing task acts as a watchdog. If a client reads nothing of a
@@ -10,30 +10,25 @@
 //! reset, the connection is closed. Kernel buffers and the client's read rate are out of scope.
 
 mod body;
-mod capacity;
 mod client;
-mod holders;
+mod kinds;
+mod pending;
 mod records;
 pub(crate) mod results;
 mod streamed;
 #[cfg(test)]
 mod tests;
-mod turn;
 mod watchdog;
 mod watches;
 
 pub use body::ResponseBody;
-pub use capacity::ResponseKind;
-pub(crate) use capacity::{ResponseCapacity, wait_for_capacity};
-pub(crate) use client::stall_deadline;
-pub use client::{ClientResponses, OpenRequest};
-pub(crate) use holders::Holders;
+pub use client::OpenRequest;
+pub(crate) use client::{Connection, stall_deadline};
+pub use kinds::ResponseKind;
+pub(crate) use pending::{Charged, PendingResponse};
 pub(crate) use records::record_when_final;
-pub(crate) use streamed::{Charge, Recipient, StreamBudget};
-pub(crate) use turn::{Charged, Turn};
 pub use watchdog::{StreamExecutor, Watchdog};
-pub use watches::WatchBudget;
-pub(crate) use watches::{MessageSize, WatchCapacity};
+pub(crate) use watches::MessageSize;
 
 use mareedb_api::{ApiError, ErrorCode};
 

@@ -6,10 +6,10 @@
 //! across partitions gets its results before it commits, so it releases its holds and waits instead.
 
 use super::body::CHUNK_BYTES;
-use super::capacity::ResponseCapacity;
-use super::turn::Charged;
-use crate::limits::byte_budget::ByteBudget;
-use crate::limits::memory::{ITEM_OVERHEAD_BYTES, with_encoding};
+use super::client::Connection;
+use super::kinds::OUTCOME_LEVEL;
+use super::pending::Charged;
+use crate::limits::memory::{Budget, Class, ITEM_OVERHEAD_BYTES, OVERHEAD_BYTES, Reservation, with_encoding};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::bounds::OUTCOME_BYTES_MAX;
 use mareedb_ipc::wire::Revision;
@@ -21,13 +21,13 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
 tokio::task_local! {
-    /// The claim of the client's transaction that the task executes. Other writes have small results, and no claim.
-    static CLAIM: RefCell<Claim>;
+    /// Set while the task executes a client's transaction. Other writes have small results.
+    static RESULT_MEMORY: RefCell<ResultMemory>;
 }
 
-struct Claim {
-    budget: Arc<ByteBudget>,
-    capacity: Option<ResponseCapacity>,
+struct ResultMemory {
+    budget: Arc<Budget>,
+    capacity: Option<Reservation>,
     /// The size of the results that the last attempt has dropped.
     missed_bytes: Option<usize>,
     /// The revision of the transaction, once its results have been dropped.
@@ -35,22 +35,24 @@ struct Claim {
     has_waited: bool,
 }
 
-impl Claim {
+impl ResultMemory {
     fn cover(&mut self, bytes: usize) -> bool {
-        if bytes <= CHUNK_BYTES || self.capacity.as_ref().is_some_and(|capacity| capacity.covers(bytes)) {
+        if bytes <= CHUNK_BYTES || self.capacity.as_ref().is_some_and(|capacity| capacity.covers_response(bytes)) {
             return true;
         }
         self.capacity = None;
         if self.missed_bytes.is_none() {
-            self.capacity = ResponseCapacity::for_outcome(&self.budget, bytes);
+            // The results may exceed their connection's share.
+            let reserved = self.budget.try_reserve(Class::Responses, bytes + OVERHEAD_BYTES, OUTCOME_LEVEL);
+            self.capacity = reserved.map(|it| it.for_connection(Connection::current()));
         }
         self.missed_bytes = self.capacity.is_none().then_some(bytes);
         self.capacity.is_some()
     }
 }
 
-fn with_claim<T>(work: impl FnOnce(&mut Claim) -> T) -> Option<T> {
-    CLAIM.try_with(|claim| work(&mut claim.borrow_mut())).ok()
+fn with_memory<T>(work: impl FnOnce(&mut ResultMemory) -> T) -> Option<T> {
+    RESULT_MEMORY.try_with(|memory| work(&mut memory.borrow_mut())).ok()
 }
 
 /// Returns an upper bound on the size of the keys and values that a transaction returns, in any encoding.
@@ -83,32 +85,38 @@ fn not_fetched(revision: Revision, error: &ApiError) -> ApiError {
 /// # Errors
 /// Returns the error of the transaction.
 pub(crate) async fn charge<T>(
-    budget: &Arc<ByteBudget>,
-    reserved: Option<ResponseCapacity>,
+    budget: &Arc<Budget>,
+    reserved: Option<Reservation>,
     txn: Pin<&mut impl Future<Output = Result<T, ApiError>>>,
 ) -> Result<Charged<T>, ApiError> {
-    let claim =
-        Claim { budget: budget.clone(), capacity: reserved, missed_bytes: None, applied_at: None, has_waited: false };
+    let memory = ResultMemory {
+        budget: budget.clone(),
+        capacity: reserved,
+        missed_bytes: None,
+        applied_at: None,
+        has_waited: false,
+    };
     let charged = async {
         let result = txn.await;
-        let (capacity, applied_at) = with_claim(|claim| (claim.capacity.take(), claim.applied_at)).unwrap_or_default();
+        let (capacity, applied_at) =
+            with_memory(|memory| (memory.capacity.take(), memory.applied_at)).unwrap_or_default();
         match (result, applied_at) {
             (Ok(response), _) => Ok(Charged(response, capacity)),
             (Err(error), Some(revision)) => Err(not_fetched(revision, &error)),
             (Err(error), None) => Err(error),
         }
     };
-    CLAIM.scope(RefCell::new(claim), charged).await
+    RESULT_MEMORY.scope(RefCell::new(memory), charged).await
 }
 
 /// Charges the results of this task's transaction. If this returns `false`, drop them, [`wait`] and propose the same
 /// command again. It does so only if they are large and the budget is far exceeded.
 pub(crate) fn cover(result: &TxnResult) -> bool {
     planted!(ResultsUncounted => return true);
-    let covers = with_claim(|claim| {
-        let covers = claim.cover(response_bytes(result));
+    let covers = with_memory(|memory| {
+        let covers = memory.cover(response_bytes(result));
         if !covers {
-            claim.applied_at = Some(result.revision);
+            memory.applied_at = Some(result.revision);
         }
         covers
     });
@@ -119,32 +127,34 @@ pub(crate) fn cover(result: &TxnResult) -> bool {
 /// `false`, drop the last one, end the attempt and [`wait`].
 pub(crate) fn cover_held(bytes: usize) -> bool {
     // The coordinator keeps at most the largest results of both branches.
-    with_claim(|claim| claim.cover(with_encoding(bytes.min(2 * OUTCOME_BYTES_MAX)))).unwrap_or(true)
+    with_memory(|memory| memory.cover(with_encoding(bytes.min(2 * OUTCOME_BYTES_MAX)))).unwrap_or(true)
 }
 
 /// Returns whether the last attempt has dropped results.
 pub(crate) fn has_missed() -> bool {
-    with_claim(|claim| claim.missed_bytes.is_some()).unwrap_or(false)
+    with_memory(|memory| memory.missed_bytes.is_some()).unwrap_or(false)
 }
 
 /// Gives up the capacity of this task's transaction.
 pub(crate) fn release() {
-    with_claim(|claim| claim.capacity = None);
+    with_memory(|memory| memory.capacity = None);
 }
 
 /// Waits until `deadline` for the memory of the results that the last attempt has dropped, if any.
 pub(crate) async fn wait(deadline: Instant) {
-    let missed = with_claim(|claim| {
+    let missed = with_memory(|memory| {
         // PART-9: if the attempt after a wait has failed, a partition may be unavailable.
-        if claim.has_waited {
-            claim.capacity = None;
+        if memory.has_waited {
+            memory.capacity = None;
         }
-        claim.has_waited |= claim.missed_bytes.is_some();
-        claim.missed_bytes.take().map(|bytes| (claim.budget.clone(), bytes))
+        memory.has_waited |= memory.missed_bytes.is_some();
+        memory.missed_bytes.take().map(|bytes| (memory.budget.clone(), bytes))
     });
     let Some((budget, bytes)) = missed.flatten() else { return };
-    match timeout_at(deadline, ResponseCapacity::for_outcome_in_turn(&budget, bytes)).await {
-        Ok(capacity) => _ = with_claim(|claim| claim.capacity = Some(capacity)),
-        Err(_) => budget.count_rejection(),
+    match timeout_at(deadline, budget.reserve(Class::Responses, bytes + OVERHEAD_BYTES, OUTCOME_LEVEL)).await {
+        Ok(capacity) => {
+            _ = with_memory(|memory| memory.capacity = Some(capacity.for_connection(Connection::current())))
+        }
+        Err(_) => budget.count_rejected_response(),
     }
 }

@@ -1,12 +1,11 @@
 use super::body::*;
-use super::capacity::*;
 use super::client::*;
 use super::watchdog::*;
 use super::*;
-use crate::limits::byte_budget::{ByteBudget, OVERHEAD_BYTES};
+use crate::limits::memory::{Budget, Class, OVERHEAD_BYTES};
 use axum::body::Body;
 use bytes::Bytes;
-use futures::poll;
+use futures::{FutureExt, poll};
 use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use hyper::rt::Executor;
@@ -34,12 +33,12 @@ fn pages(pages: &[usize]) -> Body {
 }
 
 /// Returns a budget that fits exactly one response of this size.
-fn budget_for(bytes: usize) -> Arc<ByteBudget> {
-    ByteBudget::new(bytes + OVERHEAD_BYTES)
+fn budget_for(bytes: usize) -> Arc<Budget> {
+    Budget::of_size(bytes + OVERHEAD_BYTES)
 }
 
 fn response(bytes: usize) -> ResponseBody {
-    ResponseBody::with_capacity(body(bytes), &budget_for(bytes), ResponseKind::Read).unwrap()
+    ResponseBody::new(body(bytes), &budget_for(bytes), ResponseKind::Read).unwrap()
 }
 
 async fn chunk(response: &mut ResponseBody) -> Bytes {
@@ -73,7 +72,7 @@ fn after(moment: Instant) -> Instant {
 #[tokio::test]
 async fn a_response_holds_capacity_until_its_last_chunk_is_written() {
     let budget = budget_for(BYTES);
-    let with_capacity = |kind| ResponseBody::with_capacity(body(BYTES), &budget, kind);
+    let with_capacity = |kind| ResponseBody::new(body(BYTES), &budget, kind);
     let mut first = with_capacity(ResponseKind::Read).unwrap();
     assert_eq!(first.size_hint().exact(), Some(BYTES as u64));
     let mut chunks = Vec::new();
@@ -88,7 +87,6 @@ async fn a_response_holds_capacity_until_its_last_chunk_is_written() {
     assert!(poll!(first.frame()).is_pending());
     chunks.truncate(1);
     assert!(poll!(first.frame()).is_pending());
-    assert!(budget.is_full(BYTES));
     assert!(with_capacity(ResponseKind::Read).is_none());
     let status_response = with_capacity(ResponseKind::Status);
     assert!(status_response.is_some() && with_capacity(ResponseKind::Status).is_none());
@@ -96,31 +94,25 @@ async fn a_response_holds_capacity_until_its_last_chunk_is_written() {
     assert!(outcome.is_some());
     drop((status_response, outcome, chunks));
     assert!(first.frame().await.is_none());
-    assert!(!budget.is_full(BYTES));
+    assert_eq!(budget.reserved(Class::Responses), 0);
     drop(first);
     assert!(with_capacity(ResponseKind::Read).is_some());
 }
 
 #[tokio::test]
-async fn a_waiting_read_disconnects_only_the_clients_that_leave_a_response_unread() {
-    let budget = ByteBudget::new(3 * (BYTES + OVERHEAD_BYTES));
-    let [stalled, reading, unserved]: [Arc<Connection>; 3] = Default::default();
-    let reserve = |client: &Arc<Connection>| ResponseKind::Read.reserve(&budget, client, BYTES).unwrap();
-    drop(reserve(&unserved).resized(BYTES));
-    let _held = [reserve(&stalled).resized(BYTES), reserve(&reading).resized(BYTES), reserve(&unserved)];
-    let now = Instant::now();
-    for client in [&stalled, &reading, &unserved] {
-        client.unsent_frames.set_progress(now - super::holders::STALL_LIMIT);
-        client.unwritten.set_progress(now - super::holders::STALL_LIMIT);
-    }
-    reading.unwritten.set_progress(now + LATER);
-    tokio::select! {
-        _ = wait_for_capacity(&budget, BYTES, now + LATER) => panic!("the stalled client should be disconnected"),
-        () = stalled.must_close.notified() => {}
-    }
-    for client in [&reading, &unserved] {
-        assert!(futures::FutureExt::now_or_never(client.must_close.notified()).is_none());
-    }
+async fn only_the_clients_that_leave_a_large_response_unread_are_evicted() {
+    let budget = Budget::of_size(100 * BYTES);
+    let clients @ [stalled, reading, unserved, short] = &<[Arc<Connection>; 4]>::default();
+    let reserve =
+        |client: &Arc<Connection>| budget.reserve_anyway(Class::Responses, BYTES).for_connection(client.clone());
+    drop(reserve(unserved).into_response(BYTES));
+    let sent = [(stalled, BYTES), (reading, BYTES), (short, CHUNK_BYTES)];
+    let _held = (sent.map(|(client, bytes)| reserve(client).into_response(bytes)), reserve(unserved));
+    let later = Instant::now() + LATER;
+    reading.unwritten.set_progress(later);
+    budget.evict_stalled_at(Class::Responses, later);
+    let is_evicted = clients.each_ref().map(|client| client.must_close.notified().now_or_never().is_some());
+    assert_eq!(is_evicted, [true, false, false, false]);
 }
 
 #[tokio::test]
@@ -144,13 +136,12 @@ async fn http_1_chunks_are_larger() {
 #[test]
 fn large_unread_responses_leave_capacity_for_small_ones() {
     const LARGE: usize = 256 << 10;
-    let budget = ByteBudget::new(20 * LARGE);
-    let with_capacity = |bytes, kind| ResponseBody::with_capacity(body(bytes), &budget, kind);
+    let budget = Budget::of_size(20 * LARGE);
+    let with_capacity = |bytes, kind| ResponseBody::new(body(bytes), &budget, kind);
     // Each response belongs to a different connection.
     let large = std::iter::from_fn(|| with_capacity(LARGE, ResponseKind::Read));
     let large: Vec<_> = large.take(100).collect();
     assert_eq!(large.len(), 19);
-    assert!(budget.is_full(LARGE));
     let small = std::iter::from_fn(|| with_capacity(1, ResponseKind::Read));
     let small: Vec<_> = small.take(10_000).collect();
     assert!((500..10_000).contains(&small.len()), "{}", small.len());
@@ -160,11 +151,11 @@ fn large_unread_responses_leave_capacity_for_small_ones() {
 
 #[test]
 fn a_connection_exceeds_its_share_only_for_small_responses_or_a_single_one() {
-    let budget = ByteBudget::new(8 * SHARES * (BYTES + OVERHEAD_BYTES));
+    let budget = Budget::of_size(8 * 4 * (BYTES + OVERHEAD_BYTES));
     let watchdogs = [Watchdog::new(LATER), Watchdog::new(LATER)];
     let with_capacity = |at: usize, bytes, kind| {
         let client = Client::stream(watchdogs[at].connection.clone());
-        CLIENT.sync_scope(client, || ResponseBody::with_capacity(body(bytes), &budget, kind))
+        CLIENT.sync_scope(client, || ResponseBody::new(body(bytes), &budget, kind))
     };
     let mut share: Vec<_> = std::iter::from_fn(|| with_capacity(0, BYTES, ResponseKind::Read)).take(100).collect();
     assert_eq!(share.len(), 8);
@@ -186,13 +177,13 @@ async fn a_response_of_unknown_length_fails_when_capacity_runs_out() {
     let three = || pages(&[BYTES, BYTES, BYTES]);
     let budget = budget_for(BYTES);
     // Writing a page releases its capacity for the next one.
-    let mut quick = ResponseBody::with_capacity(three(), &budget, ResponseKind::Read).unwrap();
+    let mut quick = ResponseBody::new(three(), &budget, ResponseKind::Read).unwrap();
     for _ in 0..3 * BYTES.div_ceil(CHUNK_BYTES) {
         drop(chunk(&mut quick).await);
     }
     assert!(quick.frame().await.is_none());
     assert_eq!(budget.rejections(), 0);
-    let mut slow = ResponseBody::with_capacity(three(), &budget, ResponseKind::Read).unwrap();
+    let mut slow = ResponseBody::new(three(), &budget, ResponseKind::Read).unwrap();
     let mut chunks = Vec::new();
     for _ in 0..BYTES.div_ceil(CHUNK_BYTES) {
         chunks.push(chunk(&mut slow).await);
@@ -200,7 +191,7 @@ async fn a_response_of_unknown_length_fails_when_capacity_runs_out() {
     // The second page does not fit while the first is held.
     assert!(poll!(slow.frame()).is_pending());
     assert_eq!(budget.rejections(), 1);
-    assert!(ResponseBody::with_capacity(body(BYTES), &budget, ResponseKind::Read).is_none());
+    assert!(ResponseBody::new(body(BYTES), &budget, ResponseKind::Read).is_none());
     assert_eq!(budget.rejections(), 2, "REST rejections are counted too");
     drop(chunks);
     let end = slow.frame().await.unwrap().unwrap();
@@ -215,11 +206,11 @@ async fn a_response_of_unknown_length_fails_when_capacity_runs_out() {
 async fn a_wait_for_capacity_ends_with_a_release_or_at_its_deadline() {
     let budget = budget_for(BYTES);
     let later = Instant::now() + LATER;
-    let capacity = wait_for_capacity(&budget, BYTES, later).await;
+    let capacity = budget.wait_for_read(BYTES, later).await;
     assert!(capacity.is_some());
-    let late = wait_for_capacity(&budget, BYTES, Instant::now());
+    let late = budget.wait_for_read(BYTES, Instant::now());
     assert!(late.await.is_none());
-    let mut waits = pin!(wait_for_capacity(&budget, BYTES, later));
+    let mut waits = pin!(budget.wait_for_read(BYTES, later));
     assert!(poll!(waits.as_mut()).is_pending());
     drop(capacity);
     assert!(waits.await.is_some());
@@ -230,22 +221,23 @@ async fn a_wait_for_capacity_ends_with_a_release_or_at_its_deadline() {
 async fn no_other_response_can_take_the_capacity_for_which_a_page_has_waited() {
     let (watchdog, budget) = (Watchdog::new(LATER), budget_for(BYTES));
     on_stream(&watchdog, async {
-        let mut range = ResponseBody::with_capacity(pages(&[BYTES]), &budget, ResponseKind::Read).unwrap();
-        wait_for_capacity(&budget, BYTES, Instant::now()).await.unwrap().pass_to_next_frame();
-        assert!(!budget.reserve(1, budget.max()));
+        let mut range = ResponseBody::new(pages(&[BYTES]), &budget, ResponseKind::Read).unwrap();
+        budget.wait_for_read(BYTES, Instant::now()).await.unwrap().pass_to_next_frame();
+        assert!(budget.try_reserve(Class::Responses, 1, 100).is_none());
         assert_eq!(chunk(&mut range).await.len(), CHUNK_BYTES);
         drop(range);
-        assert!(!budget.is_full(BYTES));
+        assert_eq!(budget.reserved(Class::Responses), 0);
     })
     .await;
 }
 
 #[test]
 fn the_capacity_of_a_page_grows_within_the_share_of_its_connection() {
-    let budget = ByteBudget::new(4 * SHARES * BYTES);
-    let grows_to = |bytes| ResponseKind::Read.reserve_for_client(&budget, BYTES).unwrap().cover(bytes);
+    let budget = Budget::of_size(4 * 4 * BYTES);
+    let grows_to =
+        |bytes| budget.try_response(ResponseKind::Read, BYTES).unwrap().try_cover_response(ResponseKind::Read, bytes);
     assert!(grows_to(3 * BYTES) && !grows_to(5 * BYTES));
-    assert!(budget.reserve(budget.max(), budget.max()), "all capacity should have been released");
+    assert_eq!(budget.reserved(Class::Responses), 0);
 }
 
 #[tokio::test]
@@ -318,8 +310,8 @@ async fn an_unread_short_response_closes_the_connection_and_holds_no_stream_task
             let _ = sender.send(chunk(&mut short).await);
         });
         let chunk = receiver.await.unwrap();
-        // The chunk holds the second reference, so the stream's task has finished.
-        assert_eq!(Arc::strong_count(&watchdog.connection), 2);
+        // The chunk and its reservation hold the other references, so the stream's task has finished.
+        assert_eq!(Arc::strong_count(&watchdog.connection), 3);
         if limit == SOON {
             let connection = timeout(LATER, watchdog.serve(pending::<()>()));
             assert_eq!(connection.await, Ok(None));
@@ -335,7 +327,7 @@ async fn an_unread_short_response_closes_the_connection_and_holds_no_stream_task
 async fn a_short_response_counts_against_its_connection_once_passed_on() {
     let watchdog = Watchdog::new(LATER);
     let _held = on_stream(&watchdog, async {
-        let mut short = ResponseBody::with_capacity(pages(&[10]), &budget_for(10), ResponseKind::Read).unwrap();
+        let mut short = ResponseBody::new(pages(&[10]), &budget_for(10), ResponseKind::Read).unwrap();
         let held = chunk(&mut short).await;
         assert_eq!(watchdog.connection.unwritten.stalled_since(), None);
         assert!(short.frame().await.is_none());
@@ -379,12 +371,12 @@ async fn a_connection_is_closed_when_a_reset_does_not_free_the_response() {
         let ended = timeout(LATER, reset).await;
         assert!(ended.unwrap().is_err());
         if kept {
-            let unread = timeout(LATER, watchdog.unread_response()).await;
+            let unread = timeout(LATER, watchdog.must_close()).await;
             assert!(unread.is_ok());
         } else {
             drop(chunk);
             wait_until_ended(&watchdog).await;
-            assert!(poll!(pin!(watchdog.unread_response())).is_pending());
+            assert!(poll!(pin!(watchdog.must_close())).is_pending());
         }
     }
 }
@@ -393,37 +385,37 @@ async fn a_connection_is_closed_when_a_reset_does_not_free_the_response() {
 async fn a_stalled_etcd_stream_loses_its_connection_and_is_not_reset() {
     for is_memory_short in [true, false] {
         let (watchdog, budget) =
-            (Watchdog::new(if is_memory_short { 2 * LATER } else { SOON }), Arc::new(WatchBudget::new(10 * BYTES)));
+            (Watchdog::new(if is_memory_short { 2 * LATER } else { SOON }), Budget::of_size(10 * BYTES));
         let (alive, mut reset) = oneshot::channel::<()>();
         let (own, (stall, stalled)) = (budget.clone(), oneshot::channel());
         watchdog.stream_executor().execute(async move {
-            let mut watch = ResponseBody::for_etcd_stream(pages(&[BYTES]), &own).unwrap();
+            let mut watch = ResponseBody::for_etcd_stream(pages(&[BYTES]), &own);
             let _held = (alive, chunk(&mut watch).await);
             stall.send(()).unwrap();
             pending::<()>().await;
         });
         stalled.await.unwrap();
         if is_memory_short {
-            budget.evict_stalled();
+            budget.evict_stalled_at(Class::Events, Instant::now() + LATER);
         }
-        timeout(LATER, watchdog.unread_response()).await.unwrap();
+        timeout(LATER, watchdog.must_close()).await.unwrap();
         assert!(poll!(&mut reset).is_pending());
     }
 }
 
 #[tokio::test]
 async fn a_watch_message_keeps_its_reservation_and_returns_the_excess() {
-    let (watchdog, budget) = (Watchdog::new(LATER), WatchBudget::new(6 * BYTES));
+    let (watchdog, budget) = (Watchdog::new(LATER), Budget::of_size(6 * BYTES));
     let size = MessageSize { bytes: BYTES, expansion: MessageSize::BINARY };
     let served = watchdog.serve(async {
-        let mut watch = ResponseBody::for_watch(pages(&[BYTES]), &budget).unwrap();
-        budget.reserve_in_turn(size).await.pass_to_next_frame();
+        let mut watch = ResponseBody::new(pages(&[BYTES]), &budget, ResponseKind::Watch).unwrap();
+        budget.wait_for_events(size).await.pass_to_next_frame();
         // Without its reservation, the message would end the stream.
-        budget.bytes.ledger.add(100 * BYTES);
+        let others = budget.reserve_anyway(Class::Events, 100 * BYTES);
         let held = chunk(&mut watch).await;
-        assert_eq!(budget.bytes.ledger.reserved(), 101 * BYTES + OVERHEAD_BYTES);
-        drop((held, watch));
+        assert_eq!(budget.reserved(Class::Events), 101 * BYTES + OVERHEAD_BYTES);
+        drop((held, watch, others));
     });
     served.await.unwrap();
-    assert_eq!(budget.bytes.ledger.reserved(), 100 * BYTES);
+    assert_eq!(budget.reserved(Class::Events), 0);
 }

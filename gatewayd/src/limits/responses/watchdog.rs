@@ -1,6 +1,6 @@
 //! Resets the streams, or closes the connections, of clients that do not read.
 
-use super::client::{CLIENT, Client, ClientResponses, Connection, UnwrittenChunks};
+use super::client::{CLIENT, Client, Connection, UnwrittenChunks};
 use hyper::rt::Executor;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -71,9 +71,9 @@ impl Watchdog {
         StreamExecutor { connection: self.connection.clone(), limit: self.limit }
     }
 
-    /// Returns a handle to the connection's response accounting.
-    pub fn responses(&self) -> ClientResponses {
-        ClientResponses(self.connection.clone())
+    /// Returns the connection's accounting, for code that serves some of its requests without hyper.
+    pub(crate) fn connection(&self) -> Arc<Connection> {
+        self.connection.clone()
     }
 
     /// Serves the connection. Returns `None` if the client stalls on a response whose stream cannot be reset on its
@@ -85,9 +85,9 @@ impl Watchdog {
         CLIENT.scope(client, served).await
     }
 
-    /// Waits until an unread long response can be freed only by closing the connection, because its stream has ended or
-    /// has survived a reset.
-    pub async fn unread_response(&self) {
+    /// Waits until the connection must be closed: its client has been evicted, or a reset cannot free an unread
+    /// response.
+    pub async fn must_close(&self) {
         self.connection.must_close.notified().await;
     }
 

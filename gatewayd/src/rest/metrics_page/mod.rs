@@ -30,7 +30,7 @@ pub(super) fn text(router: &Router, watches: &WatchService, status_pages: &Statu
     requests(&mut out, &router.metrics);
     let name = "mareedb_answers_refused_total";
     out.family(name, "counter", "Responses replaced with OVERLOADED because the response buffers were full.");
-    out.sample(name, &[], router.response_bytes.rejections() as f64);
+    out.sample(name, &[], router.memory.rejections() as f64);
     out.gauge("mareedb_watches", "Open watches, including lock waiters.", watches.count());
     out.gauge("mareedb_peers_connected", "Peers with a live stream.", router.peers().connected() as u64);
     let view = router.view();

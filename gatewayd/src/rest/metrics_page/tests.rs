@@ -140,7 +140,7 @@ fn page_of_a_new_node() -> String {
     let calls = Calls::new(outbox.clone(), vec![outbox.clone()]);
     let peers = Peers::new(own.start(), outbox.clone(), outbox);
     let router = Router::new(calls, peers, Sessions::new(), Config::default());
-    router.response_bytes.count_rejection();
+    router.memory.count_rejected_response();
     let status_pages = StatusPages {
         supervisor: own.peer_status_page(Role::Supervisor),
         storage: own.peer_status_page(Role::Storage),

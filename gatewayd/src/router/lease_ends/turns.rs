@@ -12,7 +12,7 @@ use tokio::sync::watch;
 pub(in crate::router) struct Turns(Mutex<BTreeMap<u64, watch::Receiver<()>>>);
 
 /// A request's turn to end a lease.
-pub(super) struct Turn<'a> {
+pub(super) struct EndingGuard<'a> {
     turns: &'a Turns,
     lease: u64,
     ended: watch::Sender<()>,
@@ -21,25 +21,25 @@ pub(super) struct Turn<'a> {
 impl Turns {
     /// Takes the turn for a lease. If another request has it, returns a channel that changes once the lease has ended,
     /// and closes if that request gives up.
-    pub(super) fn take(&self, lease: u64) -> Result<Turn<'_>, watch::Receiver<()>> {
+    pub(super) fn take(&self, lease: u64) -> Result<EndingGuard<'_>, watch::Receiver<()>> {
         let mut turns = self.0.lock();
         if let Some(other) = turns.get(&lease) {
             return Err(other.clone());
         }
         let (ended, receiver) = watch::channel(());
         turns.insert(lease, receiver);
-        Ok(Turn { turns: self, lease, ended })
+        Ok(EndingGuard { turns: self, lease, ended })
     }
 }
 
-impl Turn<'_> {
+impl EndingGuard<'_> {
     /// Tells the waiting requests that the lease has ended.
     pub(super) fn complete(self) {
         self.ended.send_replace(());
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for EndingGuard<'_> {
     fn drop(&mut self) {
         self.turns.0.lock().remove(&self.lease);
     }

@@ -1,11 +1,12 @@
-//! Charges the buffers of a connection to the node's memory budgets, and releases them as they drain.
+//! Charges the buffers of a connection to the node's memory budget, and releases them as they drain.
 
 use super::ClientSocket;
 use super::connection::{HELD_MAX, WAITING_MAX};
 use super::relay::SocketEnd;
+use crate::limits::memory::{CALL_LEVEL, Class};
 use crate::limits::responses::ResponseKind;
 
-/// The unit in which relayed frames are charged to a budget while flow control blocks hyper.
+/// The unit in which relayed frames are charged while flow control blocks hyper.
 const HELD_STEP_BYTES: usize = 64 << 10;
 /// The most input that is read ahead for a blocked hyper.
 const READ_AHEAD_MAX: usize = 16 << 20;
@@ -36,8 +37,8 @@ impl ClientSocket {
         if self.connection.out.len() <= WAITING_MAX {
             self.held.truncate(steps);
         }
-        let (budget, before) = (&self.kv.router.response_bytes, self.held.len());
-        self.held.extend((before..steps).map_while(|_| ResponseKind::Read.reserve_for_client(budget, HELD_STEP_BYTES)));
+        let (budget, before) = (&self.kv.router.memory, self.held.len());
+        self.held.extend((before..steps).map_while(|_| budget.try_response(ResponseKind::Read, HELD_STEP_BYTES)));
         self.connection.held_max = self.held.len() * HELD_STEP_BYTES;
         self.held.len() > before
     }
@@ -57,8 +58,8 @@ impl ClientSocket {
         let steps = excess.min(READ_AHEAD_MAX).div_ceil(HELD_STEP_BYTES);
         self.read_ahead.truncate(steps);
         if is_blocked {
-            let budget = self.etcd.as_ref().map_or(&self.kv.router.request_bytes, |etcd| etcd.waiting_budget());
-            let reserve = |_| budget.reserve_request().filter(|capacity| capacity.grow(HELD_STEP_BYTES));
+            // The uploads that this input blocks may have filled the memory for requests.
+            let reserve = |_| self.kv.router.memory.try_reserve(Class::Calls, HELD_STEP_BYTES, CALL_LEVEL);
             let missing = self.read_ahead.len()..steps;
             self.read_ahead.extend(missing.map_while(reserve));
             connection.to_hyper_max += (self.read_ahead.len() * HELD_STEP_BYTES).saturating_sub(in_pipe);

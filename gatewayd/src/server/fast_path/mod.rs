@@ -19,8 +19,9 @@ mod tests;
 
 use crate::auth::Client;
 use crate::etcd::EtcdApi;
-use crate::limits::byte_budget::{self, RequestCapacity};
-use crate::limits::responses::{self, ClientResponses, OpenRequest, ResponseCapacity};
+use crate::limits::memory::Reservation;
+use crate::limits::requests;
+use crate::limits::responses::{self, OpenRequest};
 use crate::service::kv::KvService;
 use crate::tls::Socket;
 use axum::body::Body;
@@ -63,7 +64,7 @@ pub(super) struct ClientSocket {
     /// The pipe to hyper, or `None` once hyper has closed the connection.
     hyper: Option<SocketEnd>,
     connection: Connection,
-    responses: ClientResponses,
+    responses: Arc<responses::Connection>,
     /// Counts the fast-path calls as an open request until all of their responses are complete.
     open: Option<OpenRequest>,
     incoming: BTreeMap<u32, Incoming>,
@@ -72,13 +73,13 @@ pub(super) struct ClientSocket {
     /// The rest of each streamed response whose latest part is being sent.
     streamed: BTreeMap<u32, Body>,
     /// The capacity for hyper's frames that are blocked by flow control, in units of `HELD_STEP_BYTES`.
-    held: Vec<ResponseCapacity>,
+    held: Vec<Reservation>,
     /// The capacity for input that has been read ahead for hyper, in the same units.
-    read_ahead: Vec<Arc<RequestCapacity>>,
+    read_ahead: Vec<Reservation>,
     /// The capacity held by responses that are blocked by flow control.
-    waiting: BTreeMap<u32, ResponseCapacity>,
+    waiting: BTreeMap<u32, Reservation>,
     /// The capacity held by fully buffered responses, each with the value of `written` at which it is released.
-    unwritten: VecDeque<(u64, ResponseCapacity)>,
+    unwritten: VecDeque<(u64, Reservation)>,
     /// The total number of bytes written to the socket.
     written: u64,
     /// The number of calls that arrived together with their cancellation, minus the calls completed since.
@@ -102,11 +103,12 @@ impl ClientSocket {
         client: Arc<Client>,
         socket: Socket,
         hyper: SocketEnd,
-        responses: ClientResponses,
+        responses: Arc<responses::Connection>,
     ) -> ClientSocket {
         let limit = Duration::from_millis(kv.router.config.limits.timeout_ms_max);
-        let connection =
-            etcd.as_ref().map_or_else(Connection::default, |_| Connection::for_etcd(kv.router.budgets.first_window));
+        let connection = etcd
+            .as_ref()
+            .map_or_else(Connection::default, |_| Connection::for_etcd(kv.router.memory.sizes.first_window));
         ClientSocket {
             kv,
             etcd,
@@ -304,7 +306,7 @@ impl ClientSocket {
         let incoming = self.incoming.iter();
         let late = incoming.filter(|(_, call)| now >= call.since + self.limit);
         for stream in late.map(|(stream, _)| *stream).collect::<Vec<_>>() {
-            self.reject(stream, byte_budget::timed_out());
+            self.reject(stream, requests::timed_out());
         }
         Ok(Poll::Ready(()))
     }

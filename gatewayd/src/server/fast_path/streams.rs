@@ -6,8 +6,9 @@ use super::connection::{Event, Violation};
 use super::headers::{self, Head};
 use crate::etcd::UnaryBody;
 use crate::grpc::PREFIX_BYTES;
+use crate::limits::ledger::FULL;
 use crate::limits::responses::Charged;
-use crate::limits::{byte_budget, responses};
+use crate::limits::{requests, responses};
 use crate::pipeline::{self, Admitted, Rejection};
 use axum::body::Body;
 use bytes::{Buf, Bytes, BytesMut};
@@ -122,8 +123,9 @@ impl ClientSocket {
             return;
         };
         let max = PREFIX_BYTES + self.kv.router.body_bytes_max();
-        let error = if incoming.admitted.capacity.as_ref().is_some_and(|capacity| !capacity.grow(bytes.len())) {
-            Some(byte_budget::no_capacity())
+        let error = if incoming.admitted.capacity.as_ref().is_some_and(|capacity| !capacity.try_grow(bytes.len(), FULL))
+        {
+            Some(requests::no_capacity())
         } else if incoming.body.len() + bytes.len() > max {
             Some(self.kv.router.too_large("message"))
         } else {
@@ -159,9 +161,10 @@ impl ClientSocket {
         self.rapid_resets = self.rapid_resets.saturating_sub(1);
         let capacity = match response {
             Ok(Response::Kv(Charged(response, reserved))) => {
-                let (kind, len) = (response.method().operation().response, response.len());
-                let reserve = || self.responses.reserve(kind, &self.kv.router.response_bytes, len);
-                let Some(capacity) = reserved.map(|capacity| capacity.resized(len)).or_else(reserve) else {
+                let (budget, len) = (&self.kv.router.memory, response.len());
+                let reserve = || budget.try_response(response.method().operation().response, len);
+                let Some(capacity) = reserved.or_else(reserve).map(|capacity| capacity.into_response(len)) else {
+                    budget.count_rejected_response();
                     return self.connection.finish(stream, &error_headers(&responses::no_capacity().to_status()));
                 };
                 self.connection.respond(stream, len, |out| response.encode(out));
@@ -170,7 +173,7 @@ impl ClientSocket {
             Ok(Response::Etcd(UnaryBody::Whole(encoded, capacity))) => {
                 let message = &encoded[PREFIX_BYTES..];
                 self.connection.respond(stream, message.len(), |out| out.extend_from_slice(message));
-                capacity
+                capacity.into_response(encoded.len())
             }
             Ok(Response::Etcd(UnaryBody::Streamed(body))) => {
                 return self.send_frame(stream, Some(Frame::data(Bytes::new())), body);
@@ -208,7 +211,7 @@ impl ClientSocket {
 }
 
 /// Appends a chunk to a request body. The buffer grows to the declared message size in one step, but only once
-/// half has arrived, because the byte budget covers only received bytes.
+/// half has arrived, because the memory budget covers only received bytes.
 pub(super) fn append_chunk(body: &mut BytesMut, chunk: &[u8]) {
     let received = body.len() + chunk.len();
     let start = if body.is_empty() { chunk } else { &body[..] };

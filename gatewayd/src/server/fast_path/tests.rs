@@ -3,6 +3,7 @@ use super::connection::HELD_MAX;
 use super::streams::{RAPID_RESETS_MAX, append_chunk};
 use super::*;
 use crate::etcd::UnaryBody;
+use crate::limits::memory::{CALL_LEVEL, Class};
 use crate::limits::responses::Watchdog;
 use crate::router::tests::TestNode;
 use bytes::BufMut;
@@ -49,7 +50,7 @@ async fn serve(kv: Arc<KvService>, bytes: BytesMut) -> io::Result<()> {
     let (socket, _) = listener.accept().await?;
     let (near, _hyper) = relay::pipe();
     let limit = Duration::from_secs(10);
-    let responses = Watchdog::new(limit).responses();
+    let responses = Watchdog::new(limit).connection();
     let served = ClientSocket::new(kv, None, local(), Box::new(socket), near, responses).run();
     let sent = async {
         // The write fails if the server closes the connection first.
@@ -82,7 +83,7 @@ async fn connect(kv: Arc<KvService>, buffer: u32) -> (ClientSocket, TcpStream, r
     let (socket, _) = listener.accept().await.unwrap();
     SockRef::from(&socket).set_send_buffer_size(buffer as usize).unwrap();
     let (near, hyper) = relay::pipe();
-    let responses = Watchdog::new(Duration::from_secs(60)).responses();
+    let responses = Watchdog::new(Duration::from_secs(60)).connection();
     (ClientSocket::new(kv, None, local(), Box::new(socket), near, responses), client, hyper)
 }
 
@@ -139,10 +140,10 @@ async fn a_connection_is_closed_when_hyper_ends_in_the_middle_of_a_frame() {
 async fn frames_that_are_held_for_a_window_are_charged_to_the_response_budget() {
     for is_exhausted in [false, true] {
         let node = TestNode::new(Config::default());
-        let budget = &node.router.response_bytes;
+        let budget = &node.router.memory;
         let (mut socket, _client, mut hyper) = connect(node.services.kv.clone(), 1 << 20).await;
         let _sender = in_memory(&mut socket);
-        assert!(budget.reserve(if is_exhausted { 2 * budget.max() } else { 0 }, usize::MAX));
+        let _others = budget.fill(Class::Responses, if is_exhausted { 200 } else { 0 });
         let data = hyper_data();
         let mut write_and_poll = || {
             let is_written = hyper.write_all(&data).now_or_never().is_some();
@@ -154,7 +155,7 @@ async fn frames_that_are_held_for_a_window_are_charged_to_the_response_budget() 
         if is_exhausted {
             assert!(held <= data.len(), "{held} bytes are not charged");
         } else {
-            assert!(held > HELD_MAX && budget.is_full(budget.max() - HELD_MAX), "{held}");
+            assert!(held > HELD_MAX && budget.reserved(Class::Responses) >= HELD_MAX, "{held}");
         }
     }
 }
@@ -175,7 +176,7 @@ fn run_until_idle(socket: &mut ClientSocket) {
 #[tokio::test]
 async fn window_update_behind_an_upload_unblocks_hyper_within_the_budget() {
     let node = TestNode::new(Config::default());
-    let budget = &node.router.request_bytes;
+    let budget = &node.router.memory;
     let (mut socket, _client, mut hyper) = connect(node.services.kv.clone(), 64 << 10).await;
     let mut client = in_memory(&mut socket);
     let data = hyper_data();
@@ -187,13 +188,13 @@ async fn window_update_behind_an_upload_unblocks_hyper_within_the_budget() {
     frames::put_number(&mut upload, kind::WINDOW_UPDATE, 0, 1 << 30);
     client.write_all(&upload).await.unwrap();
 
-    assert!(budget.reserve(budget.max(), budget.max()));
+    let others = budget.fill(Class::Calls, CALL_LEVEL);
     run_until_idle(&mut socket);
     assert!(socket.connection.to_hyper.len() <= WAITING_MAX + data.len(), "the input is not charged");
-    budget.release(budget.max());
+    drop(others);
     run_until_idle(&mut socket);
     assert_eq!(socket.connection.held_bytes(), 0);
-    assert!(budget.is_full(budget.max() - upload.len() / 2));
+    assert!(budget.reserved(Class::Calls) >= upload.len() / 2);
 
     while hyper.read(&mut upload).now_or_never().is_some() {
         run_until_idle(&mut socket);

@@ -7,10 +7,10 @@ use crate::auth::{Caller, Client, Transport};
 use crate::etcd::{EtcdApi, Format, Target};
 use crate::grpc;
 use crate::grpc::decompression::{Encoding, Inflated};
-use crate::limits::byte_budget::{Metered, RequestCapacity};
-use crate::limits::memory::Budgets;
+use crate::limits::memory::{Reservation, Sizes};
 use crate::limits::pauses::{self, ConnectedAt};
-use crate::limits::responses::{self, OpenRequest, ResponseBody, ResponseCapacity, ResponseKind};
+use crate::limits::requests::Metered;
+use crate::limits::responses::{self, OpenRequest, ResponseBody, ResponseKind};
 use crate::pipeline::{self, GRPC_PATHS, Operation, Protocol, Rejection, RequestAuth, operation};
 use crate::rest::{self, RestApi};
 use crate::router::Router;
@@ -94,8 +94,8 @@ impl Gate {
         if let Api::Etcd { calls, .. } = &self.api { Some(calls.clone()) } else { None }
     }
 
-    pub(super) fn budgets(&self) -> &Budgets {
-        &self.router.budgets
+    pub(super) fn sizes(&self) -> &Sizes {
+        &self.router.memory.sizes
     }
 
     /// Returns the client that opened the connection.
@@ -266,10 +266,9 @@ fn with_capacity(
     kind: ResponseKind,
 ) -> Response<ResponseBody> {
     let (mut head, body) = response.into_parts();
-    let body = match ResponseCapacity::take_from(&mut head.extensions) {
-        Some(capacity) => Some(ResponseBody::reserved(body, capacity)),
-        None if kind == ResponseKind::Watch => ResponseBody::for_watch(body, &router.watch_bytes),
-        None => ResponseBody::with_capacity(body, &router.response_bytes, kind),
+    let body = match Reservation::take_from(&mut head.extensions) {
+        Some(capacity) => Some(ResponseBody::reserved(body, &router.memory, capacity)),
+        None => ResponseBody::new(body, &router.memory, kind),
     };
     match body {
         Some(body) => Response::from_parts(head, body),
@@ -300,7 +299,7 @@ impl Gate {
         protocol: Protocol,
         kind: ResponseKind,
         auth: RequestAuth,
-        capacity: Option<Arc<RequestCapacity>>,
+        capacity: Option<Arc<Reservation>>,
     ) -> impl Future<Output = Response<ResponseBody>> + use<B> {
         let (router, api) = (self.router.clone(), self.api.clone());
         let has_error_details = request.uri().path().starts_with(GRPC_PATHS);
@@ -339,6 +338,7 @@ async fn serve_grpc(routes: axum::Router, caller: &Caller, mut request: Request<
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::memory::Class;
     use crate::router::tests::TestNode;
     use http::StatusCode;
     use mareedb_config::Config;
@@ -346,21 +346,20 @@ mod tests {
     #[test]
     fn a_full_budget_rejects_only_reads_that_have_reserved_nothing() {
         let router = TestNode::new(Config::default()).router;
-        let max = router.response_bytes.max();
-        let reserved = ResponseKind::Read.reserve_for_client(&router.response_bytes, 1).unwrap();
-        assert!(router.response_bytes.reserve(max, usize::MAX));
+        let reserved = router.memory.try_response(ResponseKind::Read, 1).unwrap();
+        let _others = router.memory.fill(Class::Responses, 100);
         let client = Client::local(Transport::Plain);
         let operations = [operation::GET, operation::RANGE, operation::TXN, operation::PUT];
         assert!(operations.iter().all(|operation| pipeline::admit(&router, &client, operation, false).is_ok()));
         let response = || Response::new(Body::from("v"));
         let status = |kind| with_capacity(&router, response(), Protocol::Rest, kind).status();
         assert_eq!(status(ResponseKind::Read), StatusCode::OK);
-        assert!(router.response_bytes.reserve(max, usize::MAX));
+        let _others = router.memory.fill(Class::Responses, 100);
         assert_eq!(status(ResponseKind::Read), StatusCode::TOO_MANY_REQUESTS);
         assert_eq!(status(ResponseKind::Written), StatusCode::OK);
         let mut charged = response();
         reserved.pass_to_body(charged.extensions_mut());
         assert_eq!(with_capacity(&router, charged, Protocol::Rest, ResponseKind::Read).status(), StatusCode::OK);
-        assert_eq!(router.response_bytes.rejections(), 1);
+        assert_eq!(router.memory.rejections(), 1);
     }
 }

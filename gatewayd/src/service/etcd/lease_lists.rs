@@ -3,7 +3,7 @@
 use super::read::{Filter, List, Listed, Lists, Origin, Scan, Shape, Snapshot, everything};
 use super::{EtcdError, EtcdService};
 use crate::auth::{Caller, Keys, ReadConsistency};
-use crate::limits::responses::Charge;
+use crate::limits::memory::Reservation;
 use crate::router::unexpected_response;
 use bytes::Bytes;
 use mareedb_api::etcd as pb;
@@ -78,11 +78,11 @@ impl EtcdService {
         caller: &Caller,
         snapshot: Snapshot,
     ) -> Result<Listed<Vec<pb::LeaseStatus>>, EtcdError> {
-        let (mut found, mut next, mut memory) = (Vec::new(), Some(0), None::<Charge>);
-        let bytes_max = LEASES_BYTES_MIN.max(self.router.budgets.sorts / 2);
+        let (mut found, mut next, mut memory) = (Vec::new(), Some(0), None::<Reservation>);
+        let bytes_max = LEASES_BYTES_MIN.max(self.router.memory.sizes.sort);
         while let Some(from) = next {
             if found.len() >= PAGE_LEASES as usize && memory.is_none() {
-                let turn = tokio::time::timeout_at(snapshot.deadline(), self.router.streams.sort(bytes_max));
+                let turn = tokio::time::timeout_at(snapshot.deadline(), self.router.memory.sort(bytes_max));
                 memory = Some(turn.await.map_err(|_| EtcdError::TooManyRequests)?);
             }
             let page = self.leases_from(from, PAGE_LEASES, snapshot.deadline()).await?;
@@ -95,7 +95,7 @@ impl EtcdService {
                 return Err(EtcdError::Other(tonic::Code::ResourceExhausted, message.into()));
             }
         }
-        let Some(mut memory) = memory else {
+        let Some(memory) = memory else {
             found.sort_unstable();
             let leases = found.into_iter().map(|(_, id)| pb::LeaseStatus { id: id.cast_signed() });
             return Ok(Listed::whole(leases.collect()));

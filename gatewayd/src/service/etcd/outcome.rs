@@ -57,7 +57,7 @@ impl Executed {
             StepResult::Keys(selected) => Some(selected.items.iter().map(item_bytes).sum::<usize>()),
             StepResult::Deferred { .. } => None,
         });
-        sizes.sum::<Option<usize>>().and_then(|bytes| self.snapshot.charge_small(bytes)).is_some()
+        sizes.sum::<Option<usize>>().is_some_and(|bytes| self.snapshot.charge_small(bytes).is_ok())
     }
 
     /// Moves the items of a write into lists. Items for which there is no spare memory are dropped and read again from

@@ -6,7 +6,7 @@
 use super::read::Snapshot;
 use super::{EtcdError, EtcdService};
 use crate::auth::ReadConsistency;
-use crate::limits::responses::Charge;
+use crate::limits::memory::Reservation;
 use crate::router::{ReadFrom, Router};
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
@@ -51,8 +51,8 @@ impl ReplicaKeys {
         start: Bytes,
         limit: u64,
         keys_only: bool,
-    ) -> Result<(ScanPage, Charge), EtcdError> {
-        let charge = self.router.streams.page().await;
+    ) -> Result<(ScanPage, Reservation), EtcdError> {
+        let charge = self.router.memory.page().await;
         let revision = Some(self.revision);
         planted!(SnapshotReadsLatest => let revision = None);
         let page = PageQuery { span: Span { start, end: Bytes::new() }, revision, limit, keys_only, counts: false };

@@ -5,7 +5,7 @@ use crate::auth::{Client, Transport};
 use crate::daemons::tests::{Consensus, gateway, later};
 use crate::router::Authorized;
 use crate::service::Services;
-use crate::service::watch::{Reservation, Subscription, WatchSpec};
+use crate::service::watch::{Subscription, WatchSlot, WatchSpec};
 use bytes::Bytes;
 use futures::channel::mpsc;
 use futures::{FutureExt, StreamExt, poll, stream};
@@ -123,8 +123,7 @@ async fn streams_share_a_limit_on_renewals_but_each_can_always_send_one() {
 #[tokio::test]
 async fn large_requests_of_long_lived_calls_need_the_request_budget() {
     let (etcd, large) = (start().etcd.clone(), Bytes::from(vec![1; 10_000]));
-    let budget = &etcd.router.request_bytes;
-    assert!(budget.reserve(budget.max(), budget.max()));
+    let _others = etcd.router.memory.fill(crate::limits::memory::Class::Requests, 100);
     let campaign = pb::CampaignRequest { name: "vote".into(), lease: 1, value: large.clone() };
     assert_eq!(etcd.campaign(Caller::internal(), campaign, later()).await, Err(EtcdError::TooManyRequests));
 
@@ -155,10 +154,10 @@ async fn a_node_whose_watches_are_stale_counts_as_having_no_leader() {
     for (age_s, follows_leader) in [(0, true), (60, false)] {
         let etcd = start().etcd.clone();
         let filter = Authorized::internal(Filter::new(vec![("a".into(), "b".into())], None));
-        let reservation = Reservation::acquire(&etcd.watches.feeds, &filter, true).unwrap();
+        let slot = WatchSlot::acquire(&etcd.watches.feeds, &filter).unwrap();
         let spec = WatchSpec { filter, values: true, previous: false };
         let replica = (Revision(1), Duration::from_secs(age_s));
-        let _watch = Subscription::new(reservation, spec, Revision(1), Waker::noop().clone(), replica).unwrap();
+        let _watch = Subscription::new(slot, spec, Revision(1), Waker::noop().clone(), replica).unwrap();
         assert_eq!(etcd.follows_leader(), follows_leader);
     }
 }

@@ -3,8 +3,8 @@
 use super::range::is_latest;
 use super::{KvService, continue_at};
 use crate::auth::Caller;
-use crate::limits::memory::{ITEM_OVERHEAD_BYTES, SMALL_BYTES};
-use crate::limits::responses::{Charge, no_capacity};
+use crate::limits::memory::{ITEM_OVERHEAD_BYTES, Reservation, SMALL_BYTES};
+use crate::limits::responses::no_capacity;
 use crate::router::as_latest_read_error;
 use futures::FutureExt;
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -23,8 +23,8 @@ impl KvService {
         range: v1::RangeRequest,
         is_wanted: impl Fn(&v1::Item) -> bool,
         deadline: Instant,
-    ) -> Result<(Vec<v1::Item>, u64, Option<Charge>), ApiError> {
-        let (streams, bytes_max) = (&self.router.streams, self.router.budgets.sorts / 2);
+    ) -> Result<(Vec<v1::Item>, u64, Option<Reservation>), ApiError> {
+        let (budget, bytes_max) = (&self.router.memory, self.router.memory.sizes.sort);
         let (mut request, mut items, mut bytes, mut memory) = (range.clone(), Vec::new(), 0, None);
         loop {
             let page = self.page_with_deadline(caller, &request, self.router.page_items(0), deadline).await;
@@ -42,7 +42,7 @@ impl KvService {
             continue_at(&mut request, page.revision, next);
             if bytes > SMALL_BYTES && memory.is_none() {
                 // Boxed, because it is rare and would make the future of every such request larger.
-                let mut turn = Box::pin(streams.sort(bytes_max));
+                let mut turn = Box::pin(budget.sort(bytes_max));
                 memory = turn.as_mut().now_or_never();
                 if memory.is_none() {
                     (request, items, bytes) = (range.clone(), Vec::new(), 0);

@@ -4,7 +4,7 @@ use super::txn::is_historical_read;
 use super::{KvService, Page, freshness};
 use crate::auth::Caller;
 use crate::limits::memory::{ITEM_OVERHEAD_BYTES, SMALL_BYTES, with_encoding};
-use crate::limits::responses::{Charged, Turn, results};
+use crate::limits::responses::{Charged, PendingResponse, results};
 use mareedb_api::v1::op::Op;
 use mareedb_api::{ApiError, v1};
 use mareedb_config::bounds::OUTCOME_BYTES_MAX;
@@ -24,7 +24,7 @@ enum Plan {
     /// It reserves this much before it is executed.
     Reserve(usize),
     /// It reads only single keys, which are usually small. Reserving the largest result would let few run at a time,
-    /// so it reserves only for the values that are known to be large.
+    /// so its results are charged when they arrive.
     Admit,
 }
 
@@ -53,26 +53,26 @@ impl KvService {
         caller: &Caller,
         request: v1::GetRequest,
     ) -> Result<Charged<v1::GetResponse>, ApiError> {
-        let mut turn = self.router.turn(request.timeout_ms)?;
-        // `Turn::read` would copy the large future of each get.
+        let mut pending = self.router.pending_response(request.timeout_ms)?;
+        // `PendingResponse::read` would copy the large future of each get.
         loop {
-            let deadline = turn.deadline();
-            let response = turn.attempt(pin!(self.get_until(caller, &request, deadline))).await?;
-            if turn.cover(response.encoded_len()) {
-                return Ok(turn.finish(response));
+            let deadline = pending.deadline();
+            let response = pending.attempt(pin!(self.get_until(caller, &request, deadline))).await?;
+            if pending.cover(response.encoded_len()) {
+                return Ok(pending.finish(response));
             }
             drop(response);
-            turn.wait(0).await?;
+            pending.wait(0).await?;
         }
     }
 
     /// Returns the memory for the largest page with `limit` items.
     fn largest_page_bytes(&self, limit: u32) -> usize {
         let items = self.page_bytes_max() as usize + limit as usize * ITEM_OVERHEAD_BYTES;
-        with_encoding(items.min(2 * self.page_bytes_max() as usize).max(self.router.budgets.largest_page))
+        with_encoding(items.min(2 * self.page_bytes_max() as usize).max(self.router.memory.sizes.largest_page))
     }
 
-    /// Reads one page of a range, whose memory `turn` then holds. A full page is read only once its memory is reserved.
+    /// Reads one page of a range, whose memory `pending` then holds. A full page is read only once its memory is reserved.
     /// If there is none to spare, a short page shows whether the range has to queue at all. That read also waits for a
     /// leader or a revision, so that a request for an unavailable partition holds no memory that others need (PART-9).
     pub(crate) async fn page_in_turn(
@@ -80,12 +80,12 @@ impl KvService {
         caller: &Caller,
         request: &v1::RangeRequest,
         limit: u32,
-        turn: &mut Turn<'_>,
+        pending: &mut PendingResponse<'_>,
     ) -> Result<Page, ApiError> {
-        let mut page = self.stored_page_in_turn(caller, request, limit, turn).await?;
+        let mut page = self.stored_page_in_turn(caller, request, limit, pending).await?;
         let leased = Vec::from_iter(page.items.iter_mut().filter(|item| item.lease != 0));
         let freshness = freshness(request.consistency, request.max_staleness_ms)?;
-        self.fill_lease_times(leased, freshness, turn.deadline()).await;
+        self.fill_lease_times(leased, freshness, pending.deadline()).await;
         Ok(page)
     }
 
@@ -95,35 +95,24 @@ impl KvService {
         caller: &Caller,
         request: &v1::RangeRequest,
         limit: u32,
-        turn: &mut Turn<'_>,
+        pending: &mut PendingResponse<'_>,
     ) -> Result<Page, ApiError> {
         let (largest, full_bytes) = (self.largest_page_bytes(limit), self.page_bytes_max());
-        let mut must_wait = turn.has_missed();
+        let mut must_wait = pending.has_missed();
         loop {
             if must_wait {
-                turn.wait(largest).await?;
+                pending.wait(largest).await?;
             }
-            let is_trial = !turn.take_spare(largest);
+            let is_trial = !pending.take_spare(largest);
             let max_bytes = if is_trial { TRIAL_BYTES.min(full_bytes / 2) } else { full_bytes };
-            let deadline = turn.deadline();
-            let page = turn.attempt(pin!(self.read_page(caller, request, (limit, max_bytes), deadline))).await?;
+            let deadline = pending.deadline();
+            let page = pending.attempt(pin!(self.read_page(caller, request, (limit, max_bytes), deadline))).await?;
             let bytes = with_encoding(page.items.iter().map(Message::encoded_len).sum());
-            must_wait = (is_trial && page.is_full) || !turn.cover(bytes);
+            must_wait = (is_trial && page.is_full) || !pending.cover(bytes);
             if !must_wait {
                 return Ok(page);
             }
         }
-    }
-
-    /// Returns the size of the large values that a transaction is expected to get.
-    fn expected_result_bytes(&self, request: &v1::TxnRequest) -> usize {
-        let of_op = |op: &v1::Op| {
-            let Some(Op::Get(get)) = &op.op else { return 0 };
-            let bytes = self.router.large_values.bytes(&get.key);
-            if bytes == 0 { 0 } else { bytes + get.key.len() + ITEM_OVERHEAD_BYTES }
-        };
-        let of_branch = |ops: &[v1::Op]| ops.iter().map(of_op).sum::<usize>();
-        of_branch(&request.success).max(of_branch(&request.failure)).min(OUTCOME_BYTES_MAX)
     }
 
     /// Executes a transaction like [`Self::txn`], once there is memory for its response.
@@ -132,18 +121,18 @@ impl KvService {
         caller: &Caller,
         request: v1::TxnRequest,
     ) -> Result<Charged<v1::TxnResponse>, ApiError> {
-        let mut turn = self.router.turn(request.timeout_ms)?;
+        let mut pending = self.router.pending_response(request.timeout_ms)?;
         let bytes = match plan(&request) {
             Plan::Repeat => {
-                return turn
+                return pending
                     .read(|timeout_ms| self.txn(caller, v1::TxnRequest { timeout_ms, ..request.clone() }))
                     .await;
             }
             Plan::Reserve(bytes) => bytes,
-            Plan::Admit => with_encoding(self.expected_result_bytes(&request)),
+            Plan::Admit => 0,
         };
-        turn.wait(bytes).await?;
-        let request = v1::TxnRequest { timeout_ms: turn.timeout_ms(), ..request };
+        pending.wait(bytes).await?;
+        let request = v1::TxnRequest { timeout_ms: pending.timeout_ms(), ..request };
         let response = pin!(async {
             let mut response = pin!(self.txn(caller, request));
             // PART-9: a transaction that may wait for an unavailable partition gives up its memory.
@@ -155,13 +144,14 @@ impl KvService {
             }
             response.await
         });
-        results::charge(&self.router.response_bytes, turn.into_capacity(), response).await
+        results::charge(&self.router.memory, pending.into_capacity(), response).await
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::memory::Class;
     use crate::router::tests::TestNode;
     use mareedb_api::ErrorCode;
     use mareedb_config::Config;
@@ -193,37 +183,25 @@ mod tests {
     async fn body_2_a_write_with_a_range_is_not_proposed_before_its_turn() {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
-        let (kv, budget) = (node.services.kv.clone(), node.router.response_bytes.clone());
+        let (kv, budget) = (node.services.kv.clone(), node.router.memory.clone());
         let request = |timeout_ms| v1::TxnRequest { timeout_ms, ..txn(&[&put(), &Op::Range(Default::default())]) };
-        assert!(budget.reserve(budget.max(), budget.max()));
+        let others = budget.fill(Class::Responses, 100);
         let late = Box::pin(kv.txn_in_turn(Caller::internal(), request(1))).await;
         assert_eq!(late.err().map(|error| error.code), Some(ErrorCode::Overloaded));
         let mut waiting = Box::pin(async { kv.txn_in_turn(Caller::internal(), request(60_000)).await.map(drop) });
         assert!(futures::poll!(waiting.as_mut()).is_pending() && node.has_no_call());
         assert_eq!(node.router.admission.usage().0, 0, "a waiting request holds no slot");
-        budget.release(budget.max());
+        drop(others);
         node.next_call(waiting.as_mut()).await;
-        assert!(budget.ledger.reserved() > OUTCOME_BYTES_MAX);
+        assert!(budget.reserved(Class::Responses) > OUTCOME_BYTES_MAX);
     }
 
     #[tokio::test]
-    async fn body_2_a_write_waits_for_its_turn_only_if_it_gets_a_large_value() {
+    async fn body_2_a_write_with_a_get_passes_large_responses() {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
-        let (kv, budget) = (node.services.kv.clone(), node.router.response_bytes.clone());
-        node.router.large_values.set(b"large", 1 << 20);
-        let request = |key: &'static str| {
-            let get = Op::Get(v1::op::Get { key: key.into(), ..Default::default() });
-            v1::TxnRequest { timeout_ms: 60_000, ..txn(&[&put(), &get]) }
-        };
-        assert!(budget.reserve(budget.max(), budget.max()));
-        let mut large = Box::pin(async { kv.txn_in_turn(Caller::internal(), request("large")).await.map(drop) });
-        for _ in 0..10 {
-            assert!(futures::poll!(large.as_mut()).is_pending() && node.has_no_call());
-            tokio::task::yield_now().await;
-        }
-        assert_eq!(node.router.admission.usage().0, 0, "a waiting request holds no slot");
-        let mut small = Box::pin(async { kv.txn_in_turn(Caller::internal(), request("small")).await.map(drop) });
+        let (kv, _others) = (node.services.kv.clone(), node.router.memory.fill(Class::Responses, 100));
+        let mut small = Box::pin(async { kv.txn_in_turn(Caller::internal(), large_result(60_000).0).await.map(drop) });
         node.next_call(small.as_mut()).await;
     }
 
@@ -248,20 +226,20 @@ mod tests {
     async fn body_3_results_beyond_the_budget_are_fetched_again_with_the_same_command() {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
-        let (kv, budget) = (node.services.kv.clone(), node.router.response_bytes.clone());
+        let (kv, budget) = (node.services.kv.clone(), node.router.memory.clone());
         let (request, outcome) = large_result(60_000);
         let mut running =
             Box::pin(async { kv.txn_in_turn(Caller::internal(), request).await.map(|it| it.0.encoded_len()) });
         let (call, command) = node.first_proposal(running.as_mut()).await;
-        assert!(budget.reserve(2 * budget.max(), usize::MAX));
+        let others = budget.fill(Class::Responses, 200);
         node.respond_to_proposal(call, Ok(&outcome));
-        while !budget.ledger.has_waiters() {
+        while !budget.has_waiters(Class::Responses) {
             assert!(futures::poll!(running.as_mut()).is_pending() && node.has_no_call(), "BODY-3");
             tokio::task::yield_now().await;
         }
-        assert_eq!(budget.ledger.reserved(), 2 * budget.max(), "a waiting transaction holds no memory");
+        assert_eq!(budget.reserved(Class::Responses), others.bytes(), "a waiting transaction holds no memory");
         // This is still too much for any read.
-        budget.release(budget.max() / 2);
+        others.resize(others.bytes() / 4 * 3);
         let (call, again) = node.next_proposal(running.as_mut()).await;
         assert_eq!(again, command, "ONCE-1");
         node.respond_to_proposal(call, Ok(&outcome));
@@ -272,11 +250,11 @@ mod tests {
     async fn a_transaction_whose_results_wait_beyond_its_timeout_reports_its_revision() {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
-        let (kv, budget) = (node.services.kv.clone(), node.router.response_bytes.clone());
+        let (kv, budget) = (node.services.kv.clone(), node.router.memory.clone());
         let (request, outcome) = large_result(1_500);
         let mut running = Box::pin(async { kv.txn_in_turn(Caller::internal(), request).await.map(drop) });
         let (call, _) = node.first_proposal(running.as_mut()).await;
-        assert!(budget.reserve(2 * budget.max(), usize::MAX));
+        let _others = budget.fill(Class::Responses, 200);
         node.respond_to_proposal(call, Ok(&outcome));
         let error = running.await.unwrap_err();
         assert!(error.code == ErrorCode::OutcomeUnknown && error.message.contains("revision 7"), "{error}");

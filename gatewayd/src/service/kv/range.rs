@@ -111,7 +111,7 @@ impl KvService {
     /// # Errors
     /// See docs/errors.md.
     pub async fn page(&self, caller: &Caller, request: &v1::RangeRequest, limit: u32) -> Result<Page, ApiError> {
-        self.page_in_turn(caller, request, limit, &mut self.router.turn(request.timeout_ms)?).await
+        self.page_in_turn(caller, request, limit, &mut self.router.pending_response(request.timeout_ms)?).await
     }
 
     /// Reads one page of a range, with at most `limit` items. It reserves no memory, unlike [`Self::page_in_turn`].
@@ -185,14 +185,16 @@ impl KvService {
     /// # Errors
     /// See docs/errors.md.
     pub async fn count(&self, caller: &Caller, mut request: v1::RangeRequest) -> Result<v1::CountResponse, ApiError> {
-        let mut turn = self.router.turn(request.timeout_ms)?;
-        let deadline = turn.deadline();
+        let mut pending = self.router.pending_response(request.timeout_ms)?;
+        let deadline = pending.deadline();
         (request.keys_only, request.order, request.after) = (true, v1::Order::Key.into(), None);
         let (mut count, mut mixed_revisions, mut first) = (0, false, None);
         let is_latest = is_latest(&request);
         loop {
-            let page = self.stored_page_in_turn(caller, &request, self.router.page_items(0), &mut turn).await.map_err(
-                |error| match count {
+            let page = self
+                .stored_page_in_turn(caller, &request, self.router.page_items(0), &mut pending)
+                .await
+                .map_err(|error| match count {
                     _ if is_latest && error.code == ErrorCode::RevisionCompacted => as_latest_read_error(error),
                     1.. if Instant::now() >= deadline => ApiError::new(
                         error.code,
@@ -200,9 +202,8 @@ impl KvService {
                     )
                     .with_remedy("Increase timeout_ms, or count a smaller range."),
                     _ => error,
-                },
-            )?;
-            turn.release();
+                })?;
+            pending.release();
             count += page.items.len() as u64;
             mixed_revisions |= page.is_mixed();
             let (revision, age_ms) = *first.get_or_insert((page.revision, page.age_ms));

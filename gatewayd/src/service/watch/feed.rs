@@ -80,7 +80,7 @@ impl Feeds {
     pub(super) fn new(router: Arc<Router>, space: KeySpace, usage: Arc<Mutex<Usage>>) -> Arc<Feeds> {
         let (running, catch_up, sources, idle) = Default::default();
         // The budget is small in tests, so that watches fall behind it.
-        let buffers = BufferBudget::new(if cfg!(test) { 2_000 } else { router.budgets.watch_feeds });
+        let buffers = BufferBudget::new(if cfg!(test) { 2_000 } else { router.memory.sizes.watch_feeds });
         Arc::new(Feeds {
             encodings: Encodings::new(buffers.clone()),
             buffers,

@@ -21,12 +21,14 @@ mod watchers;
 
 pub(crate) use encodings::{Format, SharedChange, Variant};
 pub(crate) use feed::Feeds;
-pub(crate) use limits::Reservation;
+pub(crate) use limits::WatchSlot;
 pub(crate) use subscription::{Batch, Subscription, UNBOUNDED};
 pub(crate) use watchers::WatchSpec;
 
 use crate::auth::{Caller, ReadConsistency};
-use crate::limits::responses::{MessageSize, WatchCapacity};
+use crate::limits::memory::Reservation;
+use crate::limits::pacing::pace;
+use crate::limits::responses::MessageSize;
 use crate::router::{KeyRequest, Router};
 use crate::service::kv::{KvService, key_range};
 use bytes::Bytes;
@@ -140,7 +142,7 @@ pub(crate) struct Message {
     pub(crate) stale: bool,
     pub(crate) cluster_id: String,
     /// The memory for encoding the changes, which the frame that holds them must take over.
-    pub(crate) capacity: Option<WatchCapacity>,
+    pub(crate) capacity: Option<Reservation>,
 }
 
 /// An open watch. Dropping it cancels the watch.
@@ -252,7 +254,7 @@ impl Watch {
         if service.router.is_excluded() {
             return Err(service.router.not_ready());
         }
-        let reservation = Reservation::acquire(&service.feeds, &filter, true)?;
+        let slot = WatchSlot::acquire(&service.feeds, &filter)?;
         let started = start_revisions(service, caller, &request, &filter, deadline).await;
         let (from, newest) = permit.finish_read(&filter, started, |(from, _)| from.0, deadline).await?;
         planted!(WatchResumesAtNewest => let from = from.max(newest));
@@ -271,7 +273,7 @@ impl Watch {
         Ok(Watch {
             service: service.clone(),
             caller: caller.clone(),
-            subscription: Subscription::new(reservation, spec, from, signal.clone().into(), (newest, age))?,
+            subscription: Subscription::new(slot, spec, from, signal.clone().into(), (newest, age))?,
             signal,
             progress: Duration::from_millis(progress_ms),
             timer: Box::pin(sleep(Duration::from_millis(progress_ms))),
@@ -296,6 +298,9 @@ impl Watch {
         let progress_at = Instant::now() + self.progress;
         loop {
             let Batch { changes, cursor, capacity } = self.subscription.read(UNBOUNDED).map_err(with_remedy)?;
+            if let Some(capacity) = &capacity {
+                pace(capacity.bytes()).await;
+            }
             let stalls_at = self.subscription.stalls_at();
             let is_stale = self.subscription.is_stale() || stalls_at.is_some_and(|at| at <= Instant::now());
             self.subscription.follow_split(&cursor)?;

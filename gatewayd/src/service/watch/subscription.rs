@@ -5,10 +5,11 @@ use super::MESSAGE_BYTES_TARGET;
 use super::catch_up::{CatchUpQueue, Page, PageRequest};
 use super::encodings::SharedChange;
 use super::feed::{Feed, Feeds, RETRY_DELAY, STALE_AFTER};
-use super::limits::Reservation;
+use super::limits::WatchSlot;
 use super::shards::Shard;
 use super::watchers::{Next, WatchSpec};
-use crate::limits::responses::{MessageSize, WatchCapacity};
+use crate::limits::memory::{Class, Reservation};
+use crate::limits::responses::MessageSize;
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture};
 use mareedb_api::ApiError;
@@ -34,7 +35,7 @@ pub(crate) struct Batch {
     /// The position up to which all changes have been returned.
     pub(crate) cursor: Position,
     /// The memory for encoding the changes (WATCH-9).
-    pub(crate) capacity: Option<WatchCapacity>,
+    pub(crate) capacity: Option<Reservation>,
 }
 
 impl Batch {
@@ -46,12 +47,12 @@ impl Batch {
 /// What a subscription has waited for.
 enum Awaited {
     Page(Page),
-    Capacity(WatchCapacity),
+    Capacity(Reservation),
 }
 
 /// A watch that is registered with a feed until it is dropped.
 pub(crate) struct Subscription {
-    reservation: Reservation,
+    slot: WatchSlot,
     feed: Arc<Feed>,
     shard: Arc<Shard>,
     id: u64,
@@ -60,7 +61,7 @@ pub(crate) struct Subscription {
     /// The catch-up read or the wait for capacity that is in progress.
     pending: Option<BoxFuture<'static, Result<Awaited, ApiError>>>,
     /// The capacity for the next batch.
-    capacity: Option<WatchCapacity>,
+    capacity: Option<Reservation>,
     /// Whether the next batch has had to wait for its capacity.
     is_queued: bool,
     /// See [`MessageSize::expansion`].
@@ -93,16 +94,16 @@ impl Subscription {
     /// Subscribes to the changes after `from`. All watched partitions must have reached `newest` and be at most `age`
     /// stale. After the first [`Self::read`], `waker` is signalled whenever another one is due.
     pub(crate) fn new(
-        reservation: Reservation,
+        slot: WatchSlot,
         spec: WatchSpec,
         from: Revision,
         waker: Waker,
         (newest, age): (Revision, Duration),
     ) -> Result<Subscription, ApiError> {
         let spec = Arc::new(spec);
-        let (feed, shard, id) = reservation.feeds.add(spec.clone(), from, waker.clone(), (newest, age))?;
+        let (feed, shard, id) = slot.feeds.add(spec.clone(), from, waker.clone(), (newest, age))?;
         Ok(Subscription {
-            reservation,
+            slot,
             feed,
             shard,
             id,
@@ -217,8 +218,8 @@ impl Subscription {
 
     /// Reads from the shared buffer, or starts to wait for a page or for capacity.
     fn read_buffer(&mut self, until: Revision, slots: Option<&Arc<Semaphore>>) -> Result<Option<Batch>, ApiError> {
-        let (feeds, capacity, expansion) = (&self.reservation.feeds, &mut self.capacity, self.expansion);
-        let fits = |bytes| feeds.router.watch_bytes.cover(capacity, MessageSize { bytes, expansion });
+        let (feeds, capacity, expansion) = (&self.slot.feeds, &mut self.capacity, self.expansion);
+        let fits = |bytes| feeds.router.memory.cover_events(capacity, MessageSize { bytes, expansion });
         let next = self.shard.watchers.lock().next(self.id, MESSAGE_BYTES_TARGET as usize, until, fits)?;
         match next {
             Next::Changes(changes, cursor) => {
@@ -242,20 +243,20 @@ impl Subscription {
 
     /// Starts to wait for the capacity of a message, and holds none meanwhile.
     fn queue_for_capacity(&mut self, bytes: usize) {
-        let (router, size) = (self.reservation.feeds.router.clone(), MessageSize { bytes, expansion: self.expansion });
+        let (router, size) = (self.slot.feeds.router.clone(), MessageSize { bytes, expansion: self.expansion });
         (self.capacity, self.is_queued) = (None, true);
-        let wait = async move { Ok(Awaited::Capacity(router.watch_bytes.reserve_in_turn(size).await)) };
+        let wait = async move { Ok(Awaited::Capacity(router.memory.wait_for_events(size).await)) };
         self.pending = Some(Box::pin(wait));
     }
 
     /// Reserves the capacity for a page. If there is none, starts to wait for it, and the page is read again later.
     fn admit(&mut self, page: &Page) -> bool {
         let bytes = page.changes.iter().map(|change| self.spec.bytes_of(change)).sum();
-        let budget = &self.reservation.feeds.router.watch_bytes;
-        let may_grow = bytes >= MESSAGE_BYTES_TARGET as usize && budget.is_mostly_free();
+        let budget = &self.slot.feeds.router.memory;
+        let may_grow = bytes >= MESSAGE_BYTES_TARGET as usize && budget.is_below(Class::Events, 25);
         self.page_scale = if may_grow { PAGE_SCALE_MAX.min(2 * self.page_scale) } else { 1 };
         let size = MessageSize { bytes, expansion: self.expansion };
-        let fits = page.changes.is_empty() || budget.cover(&mut self.capacity, size);
+        let fits = page.changes.is_empty() || budget.cover_events(&mut self.capacity, size);
         if !fits {
             self.page_scale = 1;
             self.queue_for_capacity(bytes);
@@ -267,7 +268,7 @@ impl Subscription {
     fn accept(&self, page: Page, until: Revision) -> Result<Batch, ApiError> {
         let Page { mut changes, mut upto } = page;
         // A shared page may report a fault of other partitions.
-        let rebuild = Some(self.reservation.feeds.sources.lock().last_fault(&self.feed.filter));
+        let rebuild = Some(self.slot.feeds.sources.lock().last_fault(&self.feed.filter));
         self.shard.update(|watchers| {
             if upto.revision > until {
                 changes.retain(|change| change.revision <= until);
@@ -282,7 +283,7 @@ impl Subscription {
     /// capacity. Call that method again only after a batch has completed the revision.
     pub(crate) async fn reread(&mut self, after: Position, revision: Revision) -> Result<Batch, ApiError> {
         let request = PageRequest { spec: self.spec.clone(), after, target_bytes: MESSAGE_BYTES_TARGET };
-        let page = read_page(&self.reservation.feeds, request).await?;
+        let page = read_page(&self.slot.feeds, request).await?;
         if page.upto.last_complete_revision() >= revision {
             return self.accept(page, revision);
         }
@@ -298,7 +299,7 @@ impl Subscription {
             return Ok(());
         }
         let (from, age) = (cursor.revision, if self.is_stale() { STALE_AFTER * 2 } else { Duration::ZERO });
-        let (feed, shard, id) = self.reservation.feeds.add(self.spec.clone(), from, self.waker.clone(), (from, age))?;
+        let (feed, shard, id) = self.slot.feeds.add(self.spec.clone(), from, self.waker.clone(), (from, age))?;
         self.shard.watchers.lock().remove(self.id);
         (self.feed, self.shard, self.id) = (feed, shard, id);
         (self.pending, self.capacity, self.is_queued) = (None, None, false);

@@ -3,7 +3,6 @@
 
 use super::{EtcdError, EtcdService, delete, equals, failure, is_queued, next_events, revision_of, transaction};
 use crate::auth::Caller;
-use crate::limits::byte_budget::BufferCapacity;
 use crate::limits::pauses;
 use crate::router::about_to_stop;
 use bytes::Bytes;
@@ -143,8 +142,8 @@ impl Queue {
             return Err(failure(EtcdError::TooLarge.to_string()));
         }
         // The transport holds no capacity for a call that may wait indefinitely.
-        let mut capacity = BufferCapacity::default();
-        if !capacity.resize(&self.service.router.request_bytes, self.name.len() + value.len()) {
+        let mut capacity = None;
+        if !self.service.router.memory.cover_buffer(&mut capacity, self.name.len() + value.len()) {
             return Err(EtcdError::TooManyRequests);
         }
         if lease == 0 {

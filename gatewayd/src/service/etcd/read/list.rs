@@ -4,8 +4,8 @@ use super::scan::{Filter, Scan, Wanted};
 use super::snapshot::{Batch, Snapshot, revision_lost};
 use super::sort::Sorter;
 use crate::auth::{Caller, Keys, ReadConsistency, Requirement};
-use crate::limits::memory::SMALL_BYTES;
-use crate::limits::responses::{Charge, Recipient, ResponseKind};
+use crate::limits::memory::{Reservation, SMALL_BYTES};
+use crate::limits::responses::{Connection, ResponseKind};
 use crate::service::etcd::{EtcdError, convert};
 use mareedb_api::etcd as pb;
 use mareedb_ipc::wire::selector::item_bytes;
@@ -13,6 +13,7 @@ use mareedb_ipc::wire::stable::command::Item;
 use mareedb_ipc::wire::stable::etcd::{RESPONSE_BYTES_MAX, lease_of};
 use prost::encoding::{self, encoded_len_varint};
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 /// The number of lease ids in one part.
 const LEASES_PER_PART: usize = 16_384;
@@ -90,9 +91,9 @@ impl Elements {
 pub(crate) struct ListPart {
     pub(crate) elements: Elements,
     /// Must be held until the elements are encoded.
-    pub(crate) page: Charge,
+    pub(crate) page: Option<Reservation>,
     /// Must be held until their encoding is written.
-    pub(crate) frame: Charge,
+    pub(crate) frame: Option<Reservation>,
 }
 
 /// The items of a list that have yet to be read.
@@ -172,7 +173,7 @@ enum Tail {
     /// The expiry times and ids of leases.
     Leases {
         sorted: std::vec::IntoIter<(u64, u64)>,
-        _memory: Charge,
+        _memory: Reservation,
     },
 }
 
@@ -180,7 +181,7 @@ enum Tail {
 #[derive(Default)]
 pub(crate) struct List {
     pub(crate) shape: Shape,
-    kept: VecDeque<(Vec<Item>, Charge)>,
+    kept: VecDeque<(Vec<Item>, Option<Reservation>)>,
     tail: Option<Tail>,
     /// The number of elements.
     len: u64,
@@ -190,7 +191,7 @@ pub(crate) struct List {
 
 impl List {
     /// Creates a list of lease ids from pairs of an expiry time and an id.
-    pub(crate) fn of_leases(sorted: Vec<(u64, u64)>, memory: Charge) -> List {
+    pub(crate) fn of_leases(sorted: Vec<(u64, u64)>, memory: Reservation) -> List {
         let len = sorted.len() as u64;
         List { tail: Some(Tail::Leases { sorted: sorted.into_iter(), _memory: memory }), len, ..List::default() }
     }
@@ -215,7 +216,7 @@ impl List {
     /// Appends items if there is spare memory for them. `is_last` means that no others follow.
     pub(crate) fn keep(&mut self, snapshot: &mut Snapshot, items: Vec<Item>, is_last: bool) -> bool {
         if !items.is_empty() {
-            let Some(charge) = snapshot.charge(items.iter().map(item_bytes).sum(), is_last) else { return false };
+            let Ok(charge) = snapshot.charge(items.iter().map(item_bytes).sum(), is_last) else { return false };
             self.len += items.len() as u64;
             self.kept.push_back((items, charge));
         }
@@ -230,11 +231,11 @@ impl List {
     /// Returns the sorted items of `rest` if one pass in little memory finds them, and they can be kept.
     pub(super) async fn of_short_sort(snapshot: &mut Snapshot, rest: &Rest) -> Result<Option<List>, EtcdError> {
         let (mut list, mut rest) = (List::default(), rest.copy());
-        let capacity = ResponseKind::Read.reserve_for_client(&snapshot.router.response_bytes, SMALL_BYTES);
+        let capacity = snapshot.router.memory.try_response(ResponseKind::Read, SMALL_BYTES);
         let (Some(sorter), Some(capacity)) = (&mut rest.sorter, capacity) else {
             return Ok(None);
         };
-        sorter.memory = Some((capacity.into(), SMALL_BYTES));
+        sorter.memory = Some((capacity, SMALL_BYTES));
         sorter.fill(snapshot, rest.scan.clone(), rest.filter, rest.left).await?;
         let mut fits = sorter.known() == rest.left;
         while fits && rest.left > 0 {
@@ -279,25 +280,29 @@ impl List {
         self.bytes.ok_or(EtcdError::ResponseTooLarge)
     }
 
-    async fn next(&mut self, snapshot: &mut Snapshot, recipient: &Recipient) -> Result<Option<ListPart>, EtcdError> {
+    async fn next(
+        &mut self,
+        snapshot: &mut Snapshot,
+        recipient: &Arc<Connection>,
+    ) -> Result<Option<ListPart>, EtcdError> {
         if let Some((items, frame)) = self.kept.pop_front() {
-            return Ok(Some(ListPart { elements: Elements::Items(self.shape, items), page: Charge::default(), frame }));
+            return Ok(Some(ListPart { elements: Elements::Items(self.shape, items), page: None, frame }));
         }
         loop {
             match &mut self.tail {
                 Some(Tail::Unread(rest)) if rest.left > 0 => {
                     // ETCD-21: the order of these waits matters.
                     rest.sort(snapshot).await?;
-                    let frame = snapshot.router.streams.frame(recipient).await;
+                    let frame = Some(snapshot.router.memory.frame(recipient).await);
                     let Batch { items, charge: page, .. } = rest.read(snapshot).await?;
                     if !items.is_empty() {
                         return Ok(Some(ListPart { elements: Elements::Items(self.shape, items), page, frame }));
                     }
                 }
                 Some(Tail::Leases { sorted, .. }) if sorted.len() > 0 => {
-                    let frame = snapshot.router.streams.frame(recipient).await;
+                    let frame = Some(snapshot.router.memory.frame(recipient).await);
                     let ids = sorted.take(LEASES_PER_PART).map(|(_, id)| id).collect();
-                    return Ok(Some(ListPart { elements: Elements::Leases(ids), page: Charge::default(), frame }));
+                    return Ok(Some(ListPart { elements: Elements::Leases(ids), page: None, frame }));
                 }
                 _ => return Ok(None),
             }
@@ -347,14 +352,14 @@ pub(crate) struct Lists {
     lists: VecDeque<List>,
     snapshot: Snapshot,
     caller: Caller,
-    recipient: Recipient,
+    recipient: Arc<Connection>,
     pub(crate) origin: Origin,
 }
 
 impl Lists {
     pub(crate) fn new(lists: VecDeque<List>, snapshot: Snapshot, caller: &Caller, origin: Origin) -> Box<Lists> {
         caller.accept_expired_login();
-        Box::new(Lists { lists, snapshot, caller: caller.clone(), recipient: Recipient::current(), origin })
+        Box::new(Lists { lists, snapshot, caller: caller.clone(), recipient: Connection::current(), origin })
     }
 
     /// Returns the encoded size of each list, or an error as soon as they exceed the size of a message.

@@ -1,7 +1,7 @@
 //! A cursor that reads a span in key order. A copy of it reads the same items again.
 
 use super::snapshot::{Batch, Snapshot};
-use crate::limits::responses::Charge;
+use crate::limits::memory::Reservation;
 use crate::service::etcd::EtcdError;
 use crate::service::etcd::convert::PLACEHOLDER;
 use bytes::Bytes;
@@ -163,9 +163,9 @@ enum LongPosition {
     Unneeded,
     /// The last page ended at such a position, so it was dropped.
     Needed,
-    /// The scan holds the memory until its end.
+    /// The scan holds the memory until its end, unless its caller does.
     Reserved {
-        _memory: Arc<Charge>,
+        _memory: Option<Arc<Reservation>>,
     },
 }
 
@@ -213,7 +213,7 @@ impl Scan {
 
     /// Lets the scan keep long positions in memory that its caller has reserved.
     pub(super) fn use_callers_memory(&mut self) {
-        self.long_position = LongPosition::Reserved { _memory: Arc::default() };
+        self.long_position = LongPosition::Reserved { _memory: None };
     }
 
     pub(super) fn position_bytes(&self) -> usize {
@@ -226,8 +226,8 @@ impl Scan {
         if matches!(self.long_position, LongPosition::Needed) {
             snapshot.hold(self.revision);
             // The previous position exists until the next one has arrived. Boxed, because this is rare.
-            let memory = Box::pin(snapshot.router.streams.sort(2 * snapshot.router.budgets.largest_page)).await;
-            self.long_position = LongPosition::Reserved { _memory: Arc::new(memory) };
+            let memory = Box::pin(snapshot.router.memory.sort(2 * snapshot.router.memory.sizes.largest_page)).await;
+            self.long_position = LongPosition::Reserved { _memory: Some(Arc::new(memory)) };
         }
     }
 

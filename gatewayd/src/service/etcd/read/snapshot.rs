@@ -2,9 +2,9 @@
 //!
 //! **Invariant.** ETCD-20: all parts of a response come from one revision, which stays readable until they are sent.
 
-use crate::limits::byte_budget::OVERHEAD_BYTES;
-use crate::limits::memory::SMALL_BYTES;
-use crate::limits::responses::{Charge, Recipient, ResponseKind};
+use crate::limits::ledger::SPARE;
+use crate::limits::memory::{Class, OVERHEAD_BYTES, Reservation, SMALL_BYTES, with_encoding};
+use crate::limits::responses::{Connection, ResponseKind};
 use crate::router::{ReadFrom, Router};
 use crate::service::etcd::{EtcdError, EtcdService};
 use bytes::Bytes;
@@ -39,6 +39,9 @@ pub(crate) struct Snapshot {
     hold: Option<(Revision, RemoteHandle<()>)>,
 }
 
+/// Items cannot be kept, because they would have to wait for memory.
+pub(crate) struct NoMemory;
+
 /// A page and its memory.
 #[derive(Default)]
 pub(super) struct Batch {
@@ -47,7 +50,7 @@ pub(super) struct Batch {
     pub(super) value_bytes: Vec<u32>,
     pub(super) count: u64,
     pub(super) next: Option<Bytes>,
-    pub(super) charge: Charge,
+    pub(super) charge: Option<Reservation>,
 }
 
 impl Batch {
@@ -131,12 +134,13 @@ impl Snapshot {
         }
         let is_current = page.revision.is_none();
         page.revision = page.revision.or(self.revision);
-        let mut charge = if page.limit == 0 { Some(Charge::default()) } else { self.router.streams.spare_page() };
-        if charge.is_none() && is_continued {
+        let has_items = page.limit > 0;
+        let mut charge = has_items.then(|| self.router.memory.spare_page()).flatten();
+        if has_items && charge.is_none() && is_continued {
             self.hold(page.revision);
-            charge = Some(self.router.streams.page().await);
+            charge = Some(self.router.memory.page().await);
         }
-        let bytes_max = u32::try_from(SMALL_BYTES).ok().filter(|_| charge.is_none()).unwrap_or(u32::MAX);
+        let bytes_max = u32::try_from(SMALL_BYTES).ok().filter(|_| has_items && charge.is_none()).unwrap_or(u32::MAX);
         let is_continued = page.revision.is_some() && (is_current || is_continued);
         let query = ScanQuery { page, keys, bytes_max, is_continued };
         let found = self.router.scan_etcd(&query, self.from, self.deadline()).await?;
@@ -147,39 +151,35 @@ impl Snapshot {
             self.revision.get_or_insert(page.newest);
             self.from = ReadFrom::Index(page.applied_index);
         }
-        Ok(Batch {
-            items: page.items,
-            value_bytes,
-            count: page.count,
-            next: page.next,
-            charge: charge.unwrap_or_default(),
-        })
+        Ok(Batch { items: page.items, value_bytes, count: page.count, next: page.next, charge })
     }
 
-    /// Reserves memory that belongs to a small response, without waiting.
-    pub(crate) fn charge_small(&self, bytes: usize) -> Option<Charge> {
+    /// Reserves memory that belongs to a small response, without waiting. The overhead of a response covers a few bytes.
+    pub(crate) fn charge_small(&self, bytes: usize) -> Result<Option<Reservation>, NoMemory> {
         match self.kept_bytes + bytes {
-            0..=OVERHEAD_BYTES => Some(Charge::default()),
-            total if total > SMALL_BYTES => None,
-            _ => ResponseKind::Read.reserve_for_client(&self.router.response_bytes, bytes).map(Charge::from),
+            0..=OVERHEAD_BYTES => Ok(None),
+            total if total > SMALL_BYTES => Err(NoMemory),
+            _ => self.router.memory.try_response(ResponseKind::Read, bytes).map(Some).ok_or(NoMemory),
         }
     }
 
     /// Reserves the memory for keeping items until they are sent, without waiting. Only the last items of a list can
     /// belong to a small response.
-    pub(super) fn charge(&mut self, bytes: usize, is_last: bool) -> Option<Charge> {
-        let total = self.kept_bytes + bytes;
-        let small = if is_last || total <= OVERHEAD_BYTES { self.charge_small(bytes) } else { None };
-        let spare = || self.router.streams.spare_frame(&Recipient::current(), bytes);
+    pub(super) fn charge(&mut self, bytes: usize, is_last: bool) -> Result<Option<Reservation>, NoMemory> {
+        if self.has_kept_enough() {
+            return Err(NoMemory);
+        }
+        let (budget, total) = (&self.router.memory, self.kept_bytes + bytes);
+        let small = if is_last || total <= OVERHEAD_BYTES { self.charge_small(bytes) } else { Err(NoMemory) };
         // A response of one page, such as a large value, passes the queue of the lists.
         let single_page = || {
-            let budget = &self.router.response_bytes;
-            let may_pass = is_last && self.kept_bytes == 0 && !budget.is_full(budget.max() / 2);
-            may_pass.then(|| ResponseKind::Read.reserve_for_client(budget, bytes / 2 * 3))?.map(Charge::from)
+            let may_pass = is_last && self.kept_bytes == 0 && budget.is_below(Class::Responses, SPARE);
+            may_pass.then(|| budget.try_response(ResponseKind::Read, with_encoding(bytes)))?
         };
-        let charge = small.or_else(spare).or_else(single_page).filter(|_| !self.has_kept_enough())?;
+        let spare = |_| budget.spare_frame(Connection::current(), bytes).or_else(single_page).map(Some).ok_or(NoMemory);
+        let charge = small.or_else(spare)?;
         self.kept_bytes = total;
-        Some(charge)
+        Ok(charge)
     }
 
     pub(super) fn has_kept_enough(&self) -> bool {

@@ -3,8 +3,7 @@
 use super::list::pair_bytes;
 use super::scan::{Filter, Scan, Wanted};
 use super::snapshot::{Snapshot, revision_lost};
-use crate::limits::memory::PAGE_BYTES;
-use crate::limits::responses::Charge;
+use crate::limits::memory::{PAGE_BYTES, Reservation};
 use crate::service::etcd::EtcdError;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::Item;
@@ -76,7 +75,7 @@ pub(super) struct Sorter {
     /// The last item that has been passed.
     after: Option<Rank>,
     /// The memory for `ranks`, and its size.
-    pub(super) memory: Option<(Charge, usize)>,
+    pub(super) memory: Option<(Reservation, usize)>,
 }
 
 impl Drop for Sorter {
@@ -132,11 +131,10 @@ impl Sorter {
         if !self.ranks.is_empty() {
             return Ok(());
         }
-        // Two large sorts run at a time.
-        let large_bytes = snapshot.router.budgets.sorts / 2;
+        let large_bytes = snapshot.router.memory.sizes.sort;
         let bytes_max = match &self.memory {
             Some((_, bytes)) => *bytes,
-            None => self.memory.insert((snapshot.router.streams.sort(large_bytes).await, large_bytes)).1,
+            None => self.memory.insert((snapshot.router.memory.sort(large_bytes).await, large_bytes)).1,
         };
         let (keys_only, ranks_min) = (self.selection.sort != SortBy::Value, usize::from(bytes_max == large_bytes));
         if bytes_max == large_bytes {
@@ -204,27 +202,27 @@ impl Sorter {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::memory::{Budget, Class};
     use crate::service::etcd::convert::PLACEHOLDER;
     use crate::service::etcd::read::everything;
     use mareedb_ipc::wire::stable::etcd::Span;
-    use std::sync::Arc;
-    use tokio::sync::Semaphore;
 
     #[test]
     fn an_abandoned_sort_is_freed_on_another_thread_and_keeps_its_memory_until_then() {
-        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
-        let (_context, pool) = (runtime.enter(), Arc::new(Semaphore::new(1)));
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_time().max_blocking_threads(1).build().unwrap();
+        let (_context, budget) = (runtime.enter(), Budget::of_size(100));
         let (release, released) = std::sync::mpsc::channel::<()>();
         runtime.spawn_blocking(move || released.recv());
         let mut sorter = Sorter::new(&everything(Span::new(Bytes::new(), Bytes::new())), false);
-        sorter.memory = Some((pool.clone().try_acquire_owned().unwrap().into(), 1));
+        sorter.memory = Some((budget.fill(Class::Sorts, 100), 100));
         for number in 0..=INLINE_FREE_MAX {
             let rank = sorter.rank(&Item { key: number.to_string().into(), ..PLACEHOLDER }, 0);
             sorter.ranks.insert(rank);
         }
         drop(sorter);
-        assert_eq!(pool.available_permits(), 0);
+        assert_eq!(budget.reserved(Class::Sorts), 100);
         drop(release);
-        assert!(runtime.block_on(pool.acquire()).is_ok());
+        runtime.block_on(budget.sort(100));
     }
 }

@@ -4,7 +4,7 @@ use super::disk_sort::DiskSort;
 use super::leaves::{Leaf, Lowest, Survey, Totals};
 use super::output::Output;
 use crate::bolt::Tree;
-use crate::limits::responses::Charge;
+use crate::limits::memory::Reservation;
 use crate::service::etcd::EtcdError;
 use crate::service::etcd::replica_keys::ReplicaKeys;
 use std::fs::File;
@@ -17,7 +17,7 @@ use tonic::Code;
 const LEAVES_PER_PART: usize = 16_384;
 
 /// A sort with the memory that is reserved for it.
-type Sorting = (DiskSort, Charge);
+type Sorting = (DiskSort, Reservation);
 
 /// Runs a step on another thread, which keeps the file and the memory even if the call is cancelled.
 async fn offload<T: Send + 'static>(
@@ -41,8 +41,7 @@ pub(super) struct Branches<'a> {
 impl Branches<'_> {
     /// Sorts the leaves in `scratch` if they do not fit in memory, unless it is in use or cannot be written.
     pub(super) async fn send(mut self, scratch: Option<Arc<Mutex<File>>>) -> Result<(), EtcdError> {
-        // Two large sorts run at a time.
-        let capacity = self.output.router.budgets.sorts / 2 / size_of::<Leaf>();
+        let capacity = self.output.router.memory.sizes.sort / size_of::<Leaf>();
         let file = scratch.filter(|_| self.totals.keys > capacity as u64).and_then(|it| it.try_lock_owned().ok());
         if let Some(file) = file {
             match self.write_runs(file, capacity).await? {
@@ -60,7 +59,7 @@ impl Branches<'_> {
         capacity: usize,
     ) -> Result<io::Result<Sorting>, EtcdError> {
         tracing::info!(keys = self.totals.keys, "sorting an etcd snapshot on disk");
-        let memory = self.output.router.streams.sort(capacity * size_of::<Leaf>()).await;
+        let memory = self.output.router.memory.sort(capacity * size_of::<Leaf>()).await;
         let (mut sorting, mut survey) =
             ((DiskSort::new(file, capacity), memory), Survey::new(self.keys, self.first_page));
         while survey.advance(|leaf| sorting.0.push(leaf)).await? {
@@ -95,7 +94,7 @@ impl Branches<'_> {
         let (mut left, mut after) = (self.totals.keys, None);
         while left > 0 {
             let count = capacity.min(usize::try_from(left).unwrap_or(usize::MAX));
-            let memory = self.output.router.streams.sort(count * size_of::<Leaf>()).await;
+            let memory = self.output.router.memory.sort(count * size_of::<Leaf>()).await;
             let mut lowest = Lowest::new(count, after);
             Survey::new(self.keys, self.first_page).finish(|leaf| lowest.offer(leaf)).await?.check(self.totals)?;
             let sorted = tokio::task::spawn_blocking(move || (lowest.into_sorted(), memory));

@@ -4,7 +4,7 @@
 use super::output::Output;
 use crate::auth::ReadConsistency;
 use crate::bolt::Tree;
-use crate::limits::responses::Charge;
+use crate::limits::memory::Reservation;
 use crate::router::unexpected_response;
 use crate::service::etcd::replica_keys::{ReplicaKeys, query_deadline};
 use crate::service::etcd::{EtcdError, EtcdService};
@@ -42,7 +42,7 @@ impl Lease {
 /// The leases in the order of their ids, with their memory.
 pub(super) struct Leases {
     all: Vec<Lease>,
-    _memory: Charge,
+    _memory: Reservation,
 }
 
 impl Leases {
@@ -78,7 +78,7 @@ impl EtcdService {
     ) -> Result<(ReplicaKeys, Leases), EtcdError> {
         let mut capacity = EXPECTED_LEASES;
         loop {
-            let mut memory = self.router.streams.sort(capacity * size_of::<Lease>()).await;
+            let memory = self.router.memory.sort(capacity * size_of::<Lease>()).await;
             let (service, turn) = (self.clone(), self.snapshot_pin.clone().lock_owned().await);
             // The task releases its pin even if the client cancels the call.
             let task = tokio::spawn(async move {
@@ -119,7 +119,7 @@ impl EtcdService {
     async fn read_leases(&self, point: BackupPoint, leases: &mut Vec<Lease>) -> Result<usize, EtcdError> {
         let (mut count, mut cursor) = (0, Some(Bytes::new()));
         while let Some(start) = cursor.filter(|cursor| !cursor.starts_with(KEYS_CURSOR)) {
-            let _memory = self.router.streams.page().await;
+            let _memory = self.router.memory.page().await;
             let (records, next) = self.read_pinned(point, start).await?;
             for record in records {
                 let Record::Lease { id, ttl_ms, .. } = record else { continue };
@@ -135,7 +135,7 @@ impl EtcdService {
 
     /// Releases a pin by reading its last page. If that fails, storaged releases the pin when it has been idle.
     async fn release_pin(&self, point: BackupPoint) {
-        let _memory = self.router.streams.page().await;
+        let _memory = self.router.memory.page().await;
         let _ = self.read_pinned(point, [KEYS_CURSOR, &[u8::MAX; 64]].concat().into()).await;
     }
 }

@@ -14,7 +14,7 @@ use super::{EtcdError, EtcdService, convert};
 use crate::auth::audit::{Event, Subject};
 use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::bolt::{Tree, Writer};
-use crate::limits::responses::Recipient;
+use crate::limits::responses::Connection;
 use crate::router::{awaiting_data, restoring};
 use branches::Branches;
 use bytes::Bytes;
@@ -74,7 +74,7 @@ impl EtcdService {
         self: Arc<Self>,
         caller: Caller,
     ) -> BoxStream<'static, Result<pb::SnapshotResponse, EtcdError>> {
-        let ((sender, mut receiver), recipient) = (mpsc::channel(MESSAGES_AHEAD), Recipient::current());
+        let ((sender, mut receiver), recipient) = (mpsc::channel(MESSAGES_AHEAD), Connection::current());
         let send = async move {
             let contents = self.begin_snapshot(&caller).await?;
             caller.accept_expired_login();

@@ -3,7 +3,8 @@
 use super::{OPERATION, PERMISSION};
 use crate::auth::{Caller, ReadConsistency};
 use crate::bolt::Writer;
-use crate::limits::responses::{Charge, Recipient};
+use crate::limits::memory::Reservation;
+use crate::limits::responses::Connection;
 use crate::router::Router;
 use crate::service::etcd::EtcdError;
 use crate::service::etcd::replica_keys::query_deadline;
@@ -23,7 +24,7 @@ pub(super) struct Output {
     pub(super) router: Arc<Router>,
     pub(super) writer: Writer,
     caller: Caller,
-    recipient: Recipient,
+    recipient: Arc<Connection>,
     messages: Sender<pb::SnapshotResponse>,
     /// The header, until the first message has taken it.
     header: Option<pb::ResponseHeader>,
@@ -35,7 +36,7 @@ impl Output {
     pub(super) fn new(
         router: Arc<Router>,
         caller: Caller,
-        recipient: Recipient,
+        recipient: Arc<Connection>,
         messages: Sender<pb::SnapshotResponse>,
         header: Option<pb::ResponseHeader>,
         writer: Writer,
@@ -45,12 +46,12 @@ impl Output {
     }
 
     /// Waits for the memory of the next part.
-    pub(super) async fn frame(&self) -> Charge {
-        self.router.streams.frame(&self.recipient).await
+    pub(super) async fn frame(&self) -> Reservation {
+        self.router.memory.frame(&self.recipient).await
     }
 
     /// Sends what the writer has produced. `frame` is held until the last of it has been encoded.
-    pub(super) async fn send(&mut self, frame: Charge) -> Result<(), EtcdError> {
+    pub(super) async fn send(&mut self, frame: Reservation) -> Result<(), EtcdError> {
         // ACCESS-2: a snapshot can take long, so each part needs the caller's current permissions.
         self.router.allow(&self.caller, OPERATION, PERMISSION, ReadConsistency::Local, query_deadline()).await?;
         let mut part = frame.attach(self.writer.take());

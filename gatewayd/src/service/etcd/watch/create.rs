@@ -5,7 +5,7 @@ use super::{EtcdError, EtcdService};
 use crate::auth::{Caller, ReadConsistency};
 use crate::router::{Authorized, KeyRequest, ReadFrom, Router};
 use crate::service::etcd::steps::bounded;
-use crate::service::watch::{Reservation, Subscription, WatchSpec};
+use crate::service::watch::{Subscription, WatchSlot, WatchSpec};
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode, etcd as pb};
 use mareedb_ipc::wire::Revision;
@@ -123,14 +123,13 @@ async fn is_compacted(router: &Router, revision: Revision) -> Result<bool, ApiEr
 }
 
 impl Watch {
-    /// Opens a watch that signals `waker` when it has work. `is_first` means that its stream has no other watch.
+    /// Opens a watch that signals `waker` when it has work.
     pub(super) async fn open(
         service: &EtcdService,
         caller: &Caller,
         request: &pb::WatchCreateRequest,
         history: History,
         waker: Waker,
-        is_first: bool,
     ) -> Result<Watch, Failure> {
         let from = match request.start_revision {
             0 => history.newest,
@@ -147,10 +146,10 @@ impl Watch {
         let compacted = if may_be_compacted && is_compacted(&service.router, from).await? { from.next() } else { from };
         // The filter matches no key outside the authorized span.
         let filter = Authorized::internal(filter(&span, request));
-        let reservation = Reservation::acquire(&service.watches.feeds, &filter, is_first)
-            .map_err(|error| Failure::Rejected(error.message))?;
+        let slot =
+            WatchSlot::acquire(&service.watches.feeds, &filter).map_err(|error| Failure::Rejected(error.message))?;
         let spec = WatchSpec { filter, values: true, previous: request.prev_kv };
-        let subscription = Subscription::new(reservation, spec, from, waker, (history.newest, Duration::ZERO))?;
+        let subscription = Subscription::new(slot, spec, from, waker, (history.newest, Duration::ZERO))?;
         subscription.wake();
         Ok(Watch {
             subscription,

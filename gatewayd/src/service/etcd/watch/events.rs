@@ -6,7 +6,8 @@
 use super::EtcdService;
 use super::create::{Activity, Watch};
 use super::reply::{EVENTS_FIELD, SharedEvents, event};
-use crate::limits::responses::{MessageSize, WatchCapacity};
+use crate::limits::memory::Reservation;
+use crate::limits::responses::MessageSize;
 use crate::service::watch::{Batch, UNBOUNDED};
 use mareedb_api::{ApiError, ErrorCode, etcd as pb};
 use mareedb_ipc::wire::Revision;
@@ -37,7 +38,7 @@ pub(super) struct Message {
     pub(super) events: Vec<pb::Event>,
     /// Any other events.
     pub(super) shared: Option<SharedEvents>,
-    pub(super) capacity: Option<WatchCapacity>,
+    pub(super) capacity: Option<Reservation>,
     /// The position after the events. If it lies within a revision, the message is a fragment or a part.
     pub(super) upto: Position,
     pub(super) part: Part,
@@ -127,7 +128,7 @@ impl Watch {
             }
         }
         let size = MessageSize { bytes: encoded_len(&message.events), expansion: MessageSize::BINARY };
-        message.capacity = Some(service.router.watch_bytes.reserve_in_turn(size).await);
+        message.capacity = Some(service.router.memory.wait_for_events(size).await);
         self.subscription.resume();
         Ok(message)
     }

@@ -47,7 +47,7 @@ impl Watches {
         Watches {
             feeds: watches.etcd_feeds.clone(),
             large_messages: Semaphore::new(LARGE_MESSAGES_MAX),
-            held_bytes_max: if cfg!(test) { 2_000 } else { router.watch_bytes.message_bytes_max() },
+            held_bytes_max: if cfg!(test) { 2_000 } else { router.memory.sizes.watch_message },
         }
     }
 }

@@ -1,6 +1,6 @@
 //! A watch response whose events are encoded once for all the watches that receive them.
 
-use crate::limits::responses::WatchCapacity;
+use crate::limits::memory::Reservation;
 use crate::service::etcd::convert::key_value;
 use crate::service::watch::{Feeds, SharedChange, Variant};
 use mareedb_api::etcd as pb;
@@ -81,7 +81,7 @@ pub(crate) struct WatchReply {
     /// At least one event, which follows `head`.
     pub(crate) shared: Option<SharedEvents>,
     /// The memory for encoding the response (WATCH-9).
-    pub(crate) capacity: Option<WatchCapacity>,
+    pub(crate) capacity: Option<Reservation>,
 }
 
 impl WatchReply {

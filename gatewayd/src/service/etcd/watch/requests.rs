@@ -2,7 +2,8 @@
 
 use super::{EtcdError, interrupted};
 use crate::auth::ReadConsistency;
-use crate::limits::byte_budget::{BufferCapacity, no_capacity};
+use crate::limits::memory::Reservation;
+use crate::limits::requests::no_capacity;
 use crate::router::{PartitionRef, Router, restoring};
 use bytes::Bytes;
 use futures::future::{BoxFuture, MaybeDone, maybe_done};
@@ -84,7 +85,7 @@ pub(super) struct Requests {
     incoming: Fuse<Incoming>,
     queue: VecDeque<RequestUnion>,
     bytes: usize,
-    capacity: BufferCapacity,
+    capacity: Option<Reservation>,
     query: MaybeDone<BoxFuture<'static, Result<History, EtcdError>>>,
     /// The number of queued requests that arrived before `query` started.
     covered: usize,
@@ -96,7 +97,7 @@ impl Requests {
             incoming: incoming.fuse(),
             queue: VecDeque::new(),
             bytes: 0,
-            capacity: BufferCapacity::default(),
+            capacity: None,
             query: MaybeDone::Gone,
             covered: 0,
         }
@@ -120,7 +121,11 @@ impl Requests {
             self.bytes += queued_bytes(&request);
             self.queue.push_back(request);
         }
-        if self.capacity.resize(&router.request_bytes, self.bytes) { Ok(()) } else { Err(interrupted(no_capacity())) }
+        if router.memory.cover_buffer(&mut self.capacity, self.bytes) {
+            Ok(())
+        } else {
+            Err(interrupted(no_capacity()))
+        }
     }
 
     /// Polls for the next queued request. There is no last one, because a half-closed stream keeps its watches.

@@ -8,6 +8,7 @@ use super::reply::WatchReply;
 use super::requests::{History, Requests};
 use super::{EtcdError, EtcdService, NO_WATCH, interrupted};
 use crate::auth::{Caller, ReadConsistency, Requirement};
+use crate::limits::pacing::pace;
 use crate::service::watch::UNBOUNDED;
 use mareedb_api::{ApiError, etcd as pb};
 use mareedb_ipc::wire::Revision;
@@ -157,8 +158,7 @@ impl WatchStream {
         if id == 0 {
             id = (self.next_id..i64::MAX).find(|id| !self.is_taken(*id)).unwrap_or(i64::MAX);
         }
-        let (waker, is_first) = (self.ready.waker(id), self.watches.is_empty());
-        let opened = Watch::open(&self.service, &self.caller, request, history, waker, is_first);
+        let opened = Watch::open(&self.service, &self.caller, request, history, self.ready.waker(id));
         let watch = match self.service.router.metrics.measure(CALL, opened, Failure::label).await {
             Ok(_) | Err(Failure::Compacted) if self.is_taken(id) => {
                 let reason = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -237,6 +237,9 @@ impl WatchStream {
             Some(rest) => Some(Box::pin(watch.continue_revision(&self.service, rest)).await?),
             None => watch.next_message(&self.service, until, &self.catch_up_slots).await?,
         };
+        if let Some(capacity) = message.as_ref().and_then(|message| message.capacity.as_ref()) {
+            pace(capacity.bytes()).await;
+        }
         // ACCESS-1: a permission changes only with the policy.
         let now = Instant::now();
         if watch.policy_version != self.service.router.access.version()

@@ -302,7 +302,7 @@ async fn a_message_in_parts_has_the_announced_size_or_ends_the_stream() {
 /// arrive in the end.
 async fn watches_served_at_once() -> usize {
     let (services, replica) = replica::start(Config::default());
-    let budget = &services.etcd.router.watch_bytes;
+    let budget = &services.etcd.router.memory;
     let create = || Ok(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch("a", "", 2))) });
     let open = |_| {
         let requests = futures::stream::repeat_with(create).take(3).boxed();
@@ -315,8 +315,9 @@ async fn watches_served_at_once() -> usize {
     // Each reservation takes a little over 4 KiB, about as much as an event.
     let reserve = || {
         let mut capacity = None;
-        budget.cover(&mut capacity, MessageSize { bytes: 200, expansion: MessageSize::BINARY });
-        capacity
+        budget
+            .cover_events(&mut capacity, MessageSize { bytes: 200, expansion: MessageSize::BINARY })
+            .then_some(capacity)
     };
     let mut others: Vec<_> = std::iter::from_fn(reserve).take(100_000).collect();
     others.truncate(others.len() - 3);

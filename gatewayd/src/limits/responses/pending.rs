@@ -3,22 +3,23 @@
 //! **Invariant.** BODY-2: a request holds neither memory nor an admission slot while it waits, and only a small
 //! response can pass it. A result that does not fit is therefore dropped, and read again once it is the request's turn.
 
-use super::capacity::{ResponseCapacity, ResponseKind, wait_for_capacity};
+use super::kinds::ResponseKind;
 use super::no_capacity;
 use super::records::Records;
-use crate::limits::byte_budget::ByteBudget;
+use crate::limits::ledger::SPARE;
+use crate::limits::memory::{Budget, CALL_LEVEL, Class, OVERHEAD_BYTES, Reservation};
+use crate::limits::requests::CALL_BYTES;
 use mareedb_api::ApiError;
 use prost::Message;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 /// A request waits for all but this fraction of its time, so that enough remains to execute it.
 const EXECUTION_DIVISOR: u32 = 10;
 
 /// A response, and the capacity that has been reserved for it, if any.
-pub(crate) struct Charged<T>(pub(crate) T, pub(crate) Option<ResponseCapacity>);
+pub(crate) struct Charged<T>(pub(crate) T, pub(crate) Option<Reservation>);
 
 impl<T> Charged<T> {
     /// Converts the response.
@@ -27,21 +28,19 @@ impl<T> Charged<T> {
     }
 }
 
-/// One request's claim to the response budget.
-pub(crate) struct Turn<'a> {
-    budget: &'a Arc<ByteBudget>,
-    /// Limits the number of waiting requests.
-    places: &'a Semaphore,
+/// A response that has yet to be read, with its deadline and its memory. If none is free, the request queues.
+pub(crate) struct PendingResponse<'a> {
+    budget: &'a Arc<Budget>,
     deadline: Instant,
-    capacity: Option<ResponseCapacity>,
+    capacity: Option<Reservation>,
     /// The size of the last result, if it did not fit.
     missed_bytes: Option<usize>,
     records: Records,
 }
 
-impl<'a> Turn<'a> {
-    pub(crate) fn new(budget: &'a Arc<ByteBudget>, places: &'a Semaphore, deadline: Instant) -> Turn<'a> {
-        Turn { budget, places, deadline, capacity: None, missed_bytes: None, records: Records::default() }
+impl<'a> PendingResponse<'a> {
+    pub(crate) fn new(budget: &'a Arc<Budget>, deadline: Instant) -> PendingResponse<'a> {
+        PendingResponse { budget, deadline, capacity: None, missed_bytes: None, records: Records::default() }
     }
 
     pub(crate) fn deadline(&self) -> Instant {
@@ -56,9 +55,9 @@ impl<'a> Turn<'a> {
 
     /// Returns whether the request holds capacity for `bytes`, after taking it if the budget is mostly free.
     pub(crate) fn take_spare(&mut self, bytes: usize) -> bool {
-        if !self.capacity.as_ref().is_some_and(|capacity| capacity.covers(bytes)) {
+        if !self.capacity.as_ref().is_some_and(|capacity| capacity.covers_response(bytes)) {
             self.release();
-            self.capacity = ResponseCapacity::spare(self.budget, bytes);
+            self.capacity = Some(self.budget.empty_response()).filter(|it| it.try_grow(bytes + OVERHEAD_BYTES, SPARE));
         }
         self.capacity.is_some()
     }
@@ -66,10 +65,8 @@ impl<'a> Turn<'a> {
     /// Charges a result that has been read. If this returns `false`, drop the result, [wait](Self::wait) and read
     /// again.
     pub(crate) fn cover(&mut self, bytes: usize) -> bool {
-        self.capacity = match self.capacity.take() {
-            Some(mut capacity) => capacity.cover(bytes).then_some(capacity),
-            None => ResponseKind::Read.reserve_for_client(self.budget, bytes),
-        };
+        let capacity = self.capacity.take().unwrap_or_else(|| self.budget.empty_response());
+        self.capacity = capacity.try_cover_response(ResponseKind::Read, bytes).then_some(capacity);
         self.missed_bytes = self.capacity.is_none().then_some(bytes);
         self.capacity.is_some()
     }
@@ -96,16 +93,16 @@ impl<'a> Turn<'a> {
     pub(crate) async fn wait(&mut self, bytes: usize) -> Result<(), ApiError> {
         self.release();
         let bytes = bytes.max(self.missed_bytes.take().unwrap_or(0));
-        self.capacity = ResponseKind::Read.reserve_for_client(self.budget, bytes);
+        self.capacity = self.budget.try_response(ResponseKind::Read, bytes);
         if self.capacity.is_none()
-            && let Ok(_place) = self.places.try_acquire()
+            && let Some(_call) = self.budget.try_reserve(Class::Calls, CALL_BYTES, CALL_LEVEL)
         {
             let left = self.deadline.saturating_duration_since(Instant::now());
             let until = self.deadline - left / EXECUTION_DIVISOR;
-            self.capacity = wait_for_capacity(self.budget, bytes, until).await;
+            self.capacity = self.budget.wait_for_read(bytes, until).await;
         }
         if self.capacity.is_none() {
-            self.budget.count_rejection();
+            self.budget.count_rejected_response();
             self.records.fail(&no_capacity());
             return Err(no_capacity());
         }
@@ -133,7 +130,7 @@ impl<'a> Turn<'a> {
     }
 
     /// Returns the capacity that the request holds.
-    pub(crate) fn into_capacity(self) -> Option<ResponseCapacity> {
+    pub(crate) fn into_capacity(self) -> Option<Reservation> {
         self.capacity
     }
 

@@ -26,13 +26,13 @@ fn later() -> Instant {
     Instant::now() + LONG
 }
 
-fn metered<B: Body>(body: B, capacity: Option<Arc<RequestCapacity>>, until: Instant) -> Metered<B> {
+fn metered<B: Body>(body: B, capacity: Option<Arc<Reservation>>, until: Instant) -> Metered<B> {
     Metered::request(Request::new(body), capacity, until).into_body()
 }
 
 #[tokio::test]
 async fn bodies_hold_capacity_until_their_requests_complete() {
-    let budget = ByteBudget::new(3 * OVERHEAD_BYTES);
+    let budget = Budget::of_size(3 * OVERHEAD_BYTES);
     let first = budget.reserve_request().unwrap();
     let body = Full::new(Bytes::from(vec![0; OVERHEAD_BYTES]));
     let whole = metered(body.clone(), Some(first.clone()), later());
@@ -43,21 +43,7 @@ async fn bodies_hold_capacity_until_their_requests_complete() {
     let error = ApiError::from_status(&rejected.unwrap_err()).unwrap();
     assert_eq!(error.code, ErrorCode::Overloaded);
     drop((first, held));
-    assert_eq!(budget.ledger.reserved(), 0);
-}
-
-#[test]
-fn the_budget_is_full_without_capacity_for_the_largest() {
-    const RESPONSE: usize = 100 << 10;
-    let whole = RESPONSE + OVERHEAD_BYTES;
-    let budget = ByteBudget::new(3 * whole + whole / 2);
-    for held in 0..3 {
-        assert!(!budget.is_full(RESPONSE), "{held} responses are held");
-        assert!(budget.reserve(whole, budget.max()));
-    }
-    assert!(budget.is_full(RESPONSE));
-    budget.release(whole);
-    assert!(!budget.is_full(RESPONSE));
+    assert_eq!(budget.reserved(Class::Requests), 0);
 }
 
 #[tokio::test]
@@ -208,12 +194,13 @@ async fn body_1_a_truncated_http_1_upload_is_rejected() {
 
 #[test]
 fn a_buffer_keeps_its_capacity_while_it_is_resized() {
-    let (budget, mut buffer) = (ByteBudget::new(OVERHEAD_BYTES + 20_000), BufferCapacity::default());
-    assert!(buffer.resize(&budget, 10_000) && buffer.resize(&budget, 20_000));
-    // Other holders may overfill the budget, and a new reservation would then fail.
-    assert!(budget.reserve(50_000, usize::MAX));
-    assert!(buffer.resize(&budget, 20_000) && buffer.resize(&budget, 15_000));
-    assert_eq!(budget.ledger.reserved(), OVERHEAD_BYTES + 65_000);
-    assert!(!buffer.resize(&budget, 16_000));
-    assert_eq!(budget.ledger.reserved(), 50_000);
+    let (budget, mut buffer) = (Budget::of_size(OVERHEAD_BYTES + 20_000), None);
+    let mut resize = |bytes| budget.cover_buffer(&mut buffer, bytes);
+    assert!(resize(10_000) && resize(20_000));
+    // Other holders may overfill the class, and a new reservation would then fail.
+    let _others = budget.reserve_anyway(Class::Requests, 50_000);
+    assert!(resize(20_000) && resize(15_000));
+    assert_eq!(budget.reserved(Class::Requests), OVERHEAD_BYTES + 65_000);
+    assert!(!resize(16_000));
+    assert_eq!(budget.reserved(Class::Requests), 50_000);
 }

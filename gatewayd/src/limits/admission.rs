@@ -8,10 +8,8 @@
 //! no requests are in flight, so that a past overload does not penalise a later burst. Normal latency depends on disks
 //! and network distance, so the threshold is a multiple of the latency measured under light load.
 
-mod queue;
-
+use super::ledger::{FULL, Ledger, Level};
 use parking_lot::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 /// Period over which the minimum latency is measured.
@@ -26,6 +24,8 @@ const LIMIT_MIN: usize = 256;
 const LIGHT_LOAD: usize = 64;
 /// A latency is high if it exceeds both the target and this multiple of the latency under light load.
 const LATENCY_FACTOR: u32 = 4;
+/// Requests that wait leave an eighth of the slots to those that cannot, which a queue would otherwise lock out.
+const WAITING_LEVEL: Level = 87;
 
 /// Request kinds whose latencies are tracked separately, because reads stay fast while writes wait for disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,13 +41,12 @@ pub enum Kind {
 /// A node's slots for requests in flight.
 #[derive(Debug)]
 pub struct Admission {
-    in_use: AtomicUsize,
-    limit: AtomicUsize,
+    /// Its size is the current limit.
+    slots: Ledger,
     max: usize,
     /// The target latency. If it is `None`, the limit never falls.
     target: Option<Duration>,
     window: Mutex<Window>,
-    queue: queue::Queue,
 }
 
 #[derive(Debug)]
@@ -79,11 +78,9 @@ impl Admission {
     pub fn new(max: usize, target: Duration) -> Admission {
         let now = Instant::now();
         Admission {
-            in_use: AtomicUsize::new(0),
-            limit: AtomicUsize::new(max),
+            slots: Ledger::new(max),
             max,
             target: (target > Duration::ZERO).then_some(target),
-            queue: queue::Queue::default(),
             window: Mutex::new(Window {
                 started: now,
                 shortest: [None; 2],
@@ -101,23 +98,31 @@ impl Admission {
     }
 
     fn try_acquire_at(&self, kind: Kind, now: Instant) -> Option<Slot<'_>> {
-        if !self.take_below(self.limit_at(now)) {
+        // A quiet period may have raised the limit.
+        self.limit_at(now);
+        if !self.slots.try_reserve(1, FULL) {
             self.on_rejection(now);
             return None;
         }
         Some(Slot { admission: self, kind, started: now })
     }
 
-    /// Counts another slot as in use, unless `limit` already are.
-    fn take_below(&self, limit: usize) -> bool {
-        let taken = |in_use| (in_use < limit).then_some(in_use + 1);
-        self.in_use.try_update(Ordering::SeqCst, Ordering::SeqCst, taken).is_ok()
+    /// Waits for a slot, for clients that do not retry after a rejection. The caller must limit the time and the number
+    /// of waiting requests.
+    pub async fn acquire(&self, kind: Kind) -> Slot<'_> {
+        // A quiet period may have raised the limit.
+        self.limit();
+        if !self.slots.try_reserve(1, WAITING_LEVEL) {
+            self.on_rejection(Instant::now());
+            self.slots.reserve(1, WAITING_LEVEL).await.keep();
+        }
+        Slot { admission: self, kind, started: Instant::now() }
     }
 
     /// Returns whether all slots are in use, and records a rejection if they are.
     pub fn is_full(&self) -> bool {
         // The limit only rises with time, so most requests need not read the clock.
-        if self.in_use() < self.limit.load(Ordering::Relaxed) {
+        if self.in_use() < self.slots.size() {
             return false;
         }
         let now = Instant::now();
@@ -130,12 +135,11 @@ impl Admission {
 
     /// Releases a slot.
     fn release(&self, now: impl FnOnce() -> Instant) {
-        let in_use = self.in_use.fetch_sub(1, Ordering::SeqCst);
+        let in_use = self.slots.release(1);
         // The limit cannot rise above its maximum, so there is no need to read the clock in that case.
-        if in_use >= LIMIT_MIN && self.limit.load(Ordering::Relaxed) < self.max {
+        if in_use >= LIMIT_MIN && self.slots.size() < self.max {
             self.window.lock().quiet_since = now();
         }
-        self.admit_waiting();
     }
 
     /// Resets the light-load latencies, which change when leadership moves.
@@ -155,7 +159,7 @@ impl Admission {
 
     /// Returns the number of slots in use.
     pub fn in_use(&self) -> usize {
-        self.in_use.load(Ordering::Relaxed)
+        self.slots.reserved()
     }
 
     /// Returns the number of slots in use and the current limit.
@@ -171,17 +175,17 @@ impl Admission {
     /// Returns the limit after raising it by one step for each elapsed quiet window. Nothing else changes the limit on
     /// an idle node.
     fn limit_at(&self, now: Instant) -> usize {
-        let limit = self.limit.load(Ordering::Relaxed);
-        if limit >= self.max || self.in_use.load(Ordering::Relaxed) >= LIMIT_MIN {
+        let limit = self.slots.size();
+        if limit >= self.max || self.in_use() >= LIMIT_MIN {
             return limit;
         }
         let mut window = self.window.lock();
-        let mut limit = self.limit.load(Ordering::Relaxed);
+        let mut limit = self.slots.size();
         while limit < self.max && now.saturating_duration_since(window.quiet_since) >= WINDOW {
             window.quiet_since += WINDOW;
             limit = raised(limit).min(self.max);
         }
-        self.limit.store(limit, Ordering::Relaxed);
+        self.slots.set_size(limit);
         limit
     }
 
@@ -205,8 +209,8 @@ impl Admission {
 
     fn end_window(&self, window: &mut Window, now: Instant) {
         let Some(target) = self.target else { return };
-        let in_use = self.in_use.load(Ordering::Relaxed);
-        let limit = self.limit.load(Ordering::Relaxed);
+        let in_use = self.in_use();
+        let limit = self.slots.size();
         let slow_windows = if window.is_slow(target, in_use) { window.slow_windows + 1 } else { 0 };
         let (has_queue, is_reached) = (slow_windows >= QUEUE_WINDOWS, window.is_reached);
         *window = Window {
@@ -218,7 +222,7 @@ impl Admission {
             // `quiet_since` is not maintained while the limit is at its maximum, so reset it here.
             quiet_since: if has_queue { now } else { window.quiet_since },
         };
-        self.limit.store(self.next_limit(limit, in_use, has_queue, is_reached), Ordering::Relaxed);
+        self.slots.set_size(self.next_limit(limit, in_use, has_queue, is_reached));
     }
 
     fn next_limit(&self, limit: usize, in_use: usize, has_queue: bool, is_reached: bool) -> usize {
@@ -277,6 +281,7 @@ impl Drop for Slot<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures::FutureExt;
 
     const TARGET: Duration = Duration::from_millis(30);
 
@@ -320,6 +325,22 @@ mod tests {
         assert!(admission.is_full() && admission.try_acquire(Kind::Get).is_none());
         drop(first);
         assert!(!admission.is_full() && admission.try_acquire(Kind::Get).is_some());
+    }
+
+    #[test]
+    fn slots_pass_to_the_waiters_in_order_and_none_is_lost() {
+        let admission = Admission::new(8, Duration::ZERO);
+        let mut held: Vec<_> = std::iter::from_fn(|| admission.acquire(Kind::Write).now_or_never()).collect();
+        let mut waiters = [(); 4].map(|()| Box::pin(admission.acquire(Kind::Write)));
+        assert!(waiters.iter_mut().all(|waiter| waiter.now_or_never().is_none()));
+        assert!(admission.try_acquire(Kind::Get).is_some(), "a request that cannot wait should get a slot");
+        let [leaves_early, leaves_with_slot, third, mut fourth] = waiters;
+        drop((leaves_early, held.pop(), leaves_with_slot));
+        assert!(fourth.as_mut().now_or_never().is_none());
+        assert!(third.now_or_never().is_some());
+        assert!(fourth.now_or_never().is_some());
+        drop(held);
+        assert_eq!(admission.usage(), (0, 8));
     }
 
     #[test]

@@ -14,8 +14,8 @@ const ASSUMED_MACHINE_BYTES: u64 = 1 << 30;
 const CACHE_BYTES_MIN: u64 = 1 << 20;
 const MEMORY_FILES: [&str; 2] = ["memory.max", "memory.limit_in_bytes"];
 
-/// Returns the memory that the node may use: the lowest of `limits.memory_bytes`, the machine's memory, the cgroup limit
-/// (containers, `MemoryMax`) and the per-process limit (`ulimit -d`).
+/// Returns the memory that the node may use: the lowest of `limits.memory_bytes`, the machine's memory, the cgroup
+/// limit (containers, `MemoryMax`) and the per-process limit (`ulimit -d`).
 pub fn limit(config: &Config) -> u64 {
     let configured = Some(config.limits.memory_bytes).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
     let machine = sysinfo().map_or(ASSUMED_MACHINE_BYTES, |info| info.ram_total());

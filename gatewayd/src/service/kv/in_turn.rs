@@ -72,7 +72,7 @@ impl KvService {
         with_encoding(items.min(2 * self.page_bytes_max() as usize).max(self.router.memory.sizes.largest_page))
     }
 
-    /// Reads one page of a range, whose memory `pending` then holds. A full page is read only once its memory is reserved.
+    /// Reads one page of a range, whose memory `pending` then holds. A full page is read only once that is reserved.
     /// If there is none to spare, a short page shows whether the range has to queue at all. That read also waits for a
     /// leader or a revision, so that a request for an unavailable partition holds no memory that others need (PART-9).
     pub(crate) async fn page_in_turn(

@@ -154,7 +154,7 @@ impl Snapshot {
         Ok(Batch { items: page.items, value_bytes, count: page.count, next: page.next, charge })
     }
 
-    /// Reserves memory that belongs to a small response, without waiting. The overhead of a response covers a few bytes.
+    /// Reserves memory that belongs to a small response, without waiting. A few bytes need none.
     pub(crate) fn charge_small(&self, bytes: usize) -> Result<Option<Reservation>, NoMemory> {
         match self.kept_bytes + bytes {
             0..=OVERHEAD_BYTES => Ok(None),

@@ -34,7 +34,7 @@ async fn ram_1_idle_connections_of_every_kind_stay_within_the_memory_of_the_node
         let before_mib = gateway_heap_mib(node);
         for (addr, bytes) in [(node.rest(), upload), (node.etcd(), probe)]
             .into_iter()
-            .chain([node.rest(), node.grpc(), node.etcd()].map(|addr| (addr, PREFACE)))
+            .chain([node.rest(), node.grpc().parse().unwrap(), node.etcd()].map(|addr| (addr, PREFACE)))
         {
             // The node frees the memory of the previous connections when it notices that they are closed.
             let open = poll_until(async || {

@@ -107,13 +107,6 @@ impl Budget {
         reservation
     }
 
-    /// Reserves memory that is in use already, even if it does not fit.
-    pub(crate) fn reserve_anyway(self: &Arc<Self>, class: Class, bytes: usize) -> Reservation {
-        let reservation = self.empty(class);
-        reservation.resize(bytes);
-        reservation
-    }
-
     /// Waits in the queue of a class, and evicts the clients that hold its memory without making progress. The caller
     /// must release `bytes`.
     async fn wait_in_queue(&self, class: Class, bytes: usize, level: Level) {

@@ -28,6 +28,13 @@ impl Budget {
         Budget::new(Sizes::of(&config))
     }
 
+    /// Reserves `bytes` even if they do not fit.
+    pub(crate) fn reserve_anyway(self: &Arc<Self>, class: Class, bytes: usize) -> Reservation {
+        let reservation = self.empty(class);
+        reservation.resize(bytes);
+        reservation
+    }
+
     /// Reserves `level` of the largest size of a class.
     pub(crate) fn fill(self: &Arc<Self>, class: Class, level: Level) -> Reservation {
         self.reserve_anyway(class, self.max(class) * level / FULL)

@@ -34,6 +34,8 @@ pub struct Requests {
     finished: AtomicU64,
     /// Whether the last response was an error, which may have been sent before the request body was read.
     has_failed: AtomicBool,
+    /// Whether the connection closes after its first response.
+    is_single: AtomicBool,
 }
 
 /// Counts a request as open until this is dropped.
@@ -50,6 +52,15 @@ impl Requests {
     /// Records the status of a response.
     pub fn record_response(&self, status: http::StatusCode) {
         self.has_failed.store(!status.is_success(), Ordering::Relaxed);
+    }
+
+    /// Closes the connection after its first response.
+    pub(super) fn allow_only_one(&self) {
+        self.is_single.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn allows_only_one(&self) -> bool {
+        self.is_single.load(Ordering::Relaxed)
     }
 
     fn may_have_unread_body(&self) -> bool {

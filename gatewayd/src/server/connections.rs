@@ -3,7 +3,7 @@
 //! A connection reserves memory for the state of its protocols and for the buffers that it keeps. Its requests and
 //! responses reserve their own.
 
-use super::Port;
+use super::PREFACE;
 use crate::limits::ledger::FULL;
 use crate::limits::memory::{Budget, Class, Holder, Reservation};
 use crate::limits::responses::Watchdog;
@@ -22,8 +22,12 @@ const HTTP1_BYTES: usize = 32 << 10;
 const HTTP2_BYTES: usize = 80 << 10;
 /// The memory that TLS adds, most of it for records that the client has not read.
 const TLS_BYTES: usize = 48 << 10;
-/// The number of connections that may be identified without memory, because they could be peers.
+/// The number of connections that may be identified without memory, because they could be peers or probes.
 const UNRESERVED_MAX: usize = 64;
+/// The first bytes of health checks and of requests for the metrics.
+const PROBES: [&[u8]; 4] = [b"GET /hea", b"GET /liv", b"GET /rea", b"GET /met"];
+/// The lifetime of a probe's connection that has no memory.
+pub(super) const PROBE_LIMIT: Duration = Duration::from_secs(5);
 /// The shortest time between two warnings about rejected connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -40,17 +44,25 @@ pub(super) struct ConnectionLimits {
 /// A connection that has not been identified yet.
 pub(super) struct Setup {
     memory: Reservation,
-    _unreserved: Option<OwnedSemaphorePermit>,
+    unreserved: Option<OwnedSemaphorePermit>,
+}
+
+/// The connection of a client.
+pub(super) struct ClientSlot {
+    pub(super) slot: OwnedSemaphorePermit,
+    pub(super) memory: Reservation,
+    /// Set for a probe that does not fit. It gets one response, so that a full node is not taken for a dead one.
+    pub(super) unreserved: Option<OwnedSemaphorePermit>,
 }
 
 impl ConnectionLimits {
-    pub(super) fn new(router: &Router, port: Port) -> Arc<ConnectionLimits> {
+    pub(super) fn new(router: &Router) -> Arc<ConnectionLimits> {
         let slots = usize::try_from(router.config.limits.connections_max).unwrap_or(usize::MAX);
         Arc::new(ConnectionLimits {
             budget: router.memory.clone(),
             setup_bytes: HTTP1_BYTES + if router.config.tls.mode == TlsMode::Off { 0 } else { TLS_BYTES },
             slots: Arc::new(Semaphore::new(slots.min(Semaphore::MAX_PERMITS))),
-            unreserved: Arc::new(Semaphore::new(if port == Port::Grpc { UNRESERVED_MAX } else { 0 })),
+            unreserved: Arc::new(Semaphore::new(UNRESERVED_MAX)),
             next_warning: Mutex::new(Instant::now()),
         })
     }
@@ -59,9 +71,9 @@ impl ConnectionLimits {
     pub(super) fn start_setup(&self) -> Option<Setup> {
         let memory = self.budget.empty(Class::Connections);
         if self.cover(&memory, self.setup_bytes) {
-            return Some(Setup { memory, _unreserved: None });
+            return Some(Setup { memory, unreserved: None });
         }
-        Some(Setup { memory, _unreserved: Some(self.unreserved.clone().try_acquire_owned().ok()?) })
+        Some(Setup { memory, unreserved: Some(self.unreserved.clone().try_acquire_owned().ok()?) })
     }
 
     /// Awaits the identification of a connection. Returns `None` if that stalls while others lack memory (SEC-6).
@@ -74,17 +86,16 @@ impl ConnectionLimits {
         }
     }
 
-    /// Admits a client. Returns its slot and its memory, or `None` if it must be closed. Peers need neither.
-    pub(super) fn admit(
-        &self,
-        setup: Setup,
-        is_http2: bool,
-        has_tls: bool,
-    ) -> Option<(OwnedSemaphorePermit, Reservation)> {
+    /// Admits a client that has sent the bytes `first`. Returns `None` if it must be closed. Peers need no slot.
+    pub(super) fn admit(&self, setup: Setup, first: &[u8], has_tls: bool) -> Option<ClientSlot> {
         let slot = self.slots.clone().try_acquire_owned().ok()?;
-        let bytes = if is_http2 { HTTP2_BYTES } else { HTTP1_BYTES } + if has_tls { TLS_BYTES } else { 0 };
+        let bytes = if first == PREFACE { HTTP2_BYTES } else { HTTP1_BYTES } + if has_tls { TLS_BYTES } else { 0 };
         setup.memory.shrink_to(bytes);
-        self.cover(&setup.memory, bytes).then_some((slot, setup.memory))
+        if self.cover(&setup.memory, bytes) {
+            return Some(ClientSlot { slot, memory: setup.memory, unreserved: None });
+        }
+        let unreserved = setup.unreserved.filter(|_| PROBES.contains(&first))?;
+        Some(ClientSlot { slot, memory: setup.memory, unreserved: Some(unreserved) })
     }
 
     fn cover(&self, memory: &Reservation, bytes: usize) -> bool {

@@ -24,7 +24,7 @@ use crate::peer::frame::MAGIC;
 use crate::tls::{HANDSHAKE, Socket};
 use crate::workers::MovableStream;
 use client_stream::ClientStream;
-use connections::{ConnectionLimits, Setup};
+use connections::{ClientSlot, ConnectionLimits, PROBE_LIMIT, Setup};
 use fast_path::{ClientSocket, relay};
 use mareedb_config::TlsMode;
 use mareedb_planted::planted;
@@ -78,7 +78,7 @@ pub enum Port {
 
 /// Serves one port until shutdown, then gives in-flight requests a grace period to finish.
 pub async fn serve(context: ServerContext, listener: TcpListener, gate: Gate) {
-    let limits = ConnectionLimits::new(&context.router, gate.port());
+    let limits = ConnectionLimits::new(&context.router);
     let mut connections = JoinSet::new();
     let mut stop = context.stop.clone();
     let mut paused = context.router.pauses.watch();
@@ -223,12 +223,16 @@ async fn serve_connection(
         return Ok(());
     }
     // A connection beyond a limit is closed immediately, so that the client can try another node.
-    let Some((_slot, memory)) = limits.admit(setup, first == PREFACE, client.transport != Transport::Plain) else {
-        return Ok(());
-    };
+    let admitted = limits.admit(setup, &first, client.transport != Transport::Plain);
+    let Some(ClientSlot { slot: _slot, memory, unreserved }) = admitted else { return Ok(()) };
     let gate = gate.with_client(Arc::new(client));
     if first != PREFACE {
         let stream = ClientStream::http1(first, stream, gate.requests(), Some(memory));
+        if unreserved.is_some() {
+            gate.requests().allow_only_one();
+            let serving = Box::pin(serve_http(&context, stream, gate, renewals, &watchdog, Protocol::Http1));
+            return timeout(PROBE_LIMIT, serving).await?;
+        }
         return serve_http(&context, stream, gate, renewals, &watchdog, Protocol::Http1).await;
     }
     if port == Port::Etcd && *context.blocked.borrow() {

@@ -30,9 +30,9 @@ async fn ram_1_idle_connections_of_every_kind_stay_within_the_memory_of_the_node
         // The node reads this body before it finds the key too long.
         let (key, value) = ("k".repeat(5_000), " ".repeat(200_000));
         let upload = format!("PUT /v1/kv/{key} HTTP/1.1\r\nhost: a\r\ncontent-length: 200000\r\n\r\n{value}");
-        let (upload, probe) = (upload.as_bytes(), &b"GET /health HTTP/1.1\r\nhost: a\r\n\r\n"[..]);
+        let (upload, version) = (upload.as_bytes(), &b"GET /version HTTP/1.1\r\nhost: a\r\n\r\n"[..]);
         let before_mib = gateway_heap_mib(node);
-        for (addr, bytes) in [(node.rest(), upload), (node.etcd(), probe)]
+        for (addr, bytes) in [(node.rest(), upload), (node.etcd(), version)]
             .into_iter()
             .chain([node.rest(), node.grpc().parse().unwrap(), node.etcd()].map(|addr| (addr, PREFACE)))
         {
@@ -53,19 +53,31 @@ async fn ram_1_idle_connections_of_every_kind_stay_within_the_memory_of_the_node
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silent_connections_that_fill_the_memory_give_way_and_never_lock_out_a_peer() {
+async fn silent_connections_that_fill_the_memory_give_way_and_never_lock_out_a_peer_or_a_probe() {
     let testbed = healthy(test_cluster(1, LITTLE_MEMORY).protected_by(Protection::Open)).await;
     let node = &testbed.cluster.nodes[0];
-    let (probe, mut silent) = (b"GET /healthz HTTP/1.1\r\nhost: a\r\n\r\n", Vec::new());
+    let (get, mut silent) = (b"GET /v1/kv/a HTTP/1.1\r\nhost: a\r\n\r\n", Vec::new());
     let started = tokio::time::Instant::now();
     for _ in 0..600 {
         silent.push(TcpStream::connect(node.rest()).await.unwrap());
     }
-    let mut open = vec![poll_until(async || connect(node.rest(), probe).await.ok_or("no memory".into())).await];
+    let _first = poll_until(async || connect(node.rest(), get).await.ok_or("no memory".into())).await;
     assert!(started.elapsed().as_secs() < 10, "the silent connections have only timed out");
     drop(silent);
-    while let Some(socket) = connect(node.rest(), probe).await {
-        open.push(socket);
+    let _open = poll_until(async || {
+        let mut open = Vec::new();
+        while let Some(socket) = connect(node.rest(), get).await {
+            open.push(socket);
+        }
+        if open.len() > 400 { Ok(open) } else { Err(format!("only {} are admitted", open.len())) }
+    })
+    .await;
+    for path in ["/healthz", "/readyz"] {
+        let (mut probe, mut response) = (TcpStream::connect(node.rest()).await.unwrap(), String::new());
+        probe.write_all(format!("GET {path} HTTP/1.1\r\nhost: a\r\n\r\n").as_bytes()).await.unwrap();
+        let closed = tokio::time::timeout(TIMEOUT, probe.read_to_string(&mut response)).await;
+        closed.expect("the node should close the connection").unwrap();
+        assert!(response.starts_with("HTTP/1.1 200") && response.contains("connection: close"), "{response}");
     }
     let stream = TcpStream::connect(node.grpc()).await.unwrap();
     assert!(Peer::open(stream, non_member("other")).await.is_ok());

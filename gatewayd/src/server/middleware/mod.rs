@@ -187,7 +187,7 @@ impl CommonHeaders {
         if self.version < Version::HTTP_2 {
             self.requests.record_response(response.status());
             let headers = response.headers_mut();
-            if self.router.shutdown.has_started() {
+            if self.router.shutdown.has_started() || self.requests.allows_only_one() {
                 headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
             } else {
                 headers.insert(const { HeaderName::from_static("keep-alive") }, HeaderValue::from_static(KEEP_ALIVE));

@@ -203,6 +203,10 @@ text_values! {
         Outvoted = "outvoted",
         /// An operator requested a rebuild.
         Ordered = "ordered",
+        /// The replica's outdated data was deleted to make room for a snapshot.
+        Discarded = "discarded",
+        /// The replica has committed entries that the others lack.
+        Forked = "forked",
     }
 }
 text_values! {

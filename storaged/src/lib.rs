@@ -13,6 +13,7 @@ mod heartbeat;
 pub mod io;
 pub mod log;
 pub mod offline_recovery;
+pub mod origin;
 pub mod reader;
 mod reported_revision;
 pub mod shard;
@@ -28,6 +29,7 @@ use mareedb_ipc::{
 };
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use origin::Origin;
 use reported_revision::ReportedRevision;
 use shard::open::{DirectoryFiles, open_shards, store_options};
 use shard::set::ShardSet;
@@ -90,11 +92,12 @@ fn failed(exit: ExitCode, error: &dyn std::fmt::Display) -> ExitReason {
 fn serve(mut inheritance: Inheritance, config: &Config, data_dir: &mut Option<PathBuf>) -> ExitReason {
     match start(&mut inheritance, config, data_dir) {
         Ok(running) => {
-            let reported = running.reported.clone();
+            let (reported, origin) = (running.reported.clone(), running.origin.clone());
             let exit_reason = running.watch();
             // gatewayd has stopped already, so this covers all of its responses.
             if matches!(exit_reason, ExitReason::Stopped) {
                 reported.save();
+                origin.save();
             }
             exit_reason
         }
@@ -113,6 +116,7 @@ struct Running {
     status_page: StatusPageWriter,
     status: StatusPublisher,
     reported: Arc<ReportedRevision>,
+    origin: Origin,
     /// The shards that have not stopped yet.
     shards: Vec<ShardThread>,
     /// The threads of all readers.
@@ -156,8 +160,11 @@ fn start(
         let message = format!("{}: {error}", data_dir.join(offline_recovery::REQUEST).display());
         failed(ExitCode::Io, &message)
     })?;
-    if let (Some(record), Some((_, Some(first_log)))) = (request, opened.first_mut()) {
-        first_log.index.records.insert(record.name.clone(), record);
+    let origin = Origin::read(&data_dir).map_err(|error| failed(ExitCode::Io, &error))?;
+    heartbeat::beat_during(&status_page, || origin.save());
+    if let Some((_, Some(first_log))) = opened.first_mut() {
+        let records = request.into_iter().chain(origin.record());
+        first_log.index.records.extend(records.map(|record| (record.name.clone(), record)));
     }
     let mut shards = Vec::new();
     for (parts, log) in opened {
@@ -194,6 +201,7 @@ fn start(
         status_page,
         status: status.map_err(|error| ExitReason::spawn_failed(&error))?,
         reported,
+        origin,
         shards,
         readers,
         probes,

@@ -13,15 +13,17 @@ use super::view::{Sources, lags, view};
 use crate::bootstrap::{Bootstrap, recovered_without};
 use crate::partitions::leaders::Leaders;
 use crate::raft::State;
+use crate::replica::Replica;
 use crate::rpc::frame::{Frame, LeaderReport};
 use mareedb_ipc::HistogramSnapshot;
 use mareedb_ipc::wire::bft::{ValidatorVotes, Votes};
 use mareedb_ipc::wire::gateway::{FromConsensus, Target};
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, Reason};
+use mareedb_ipc::wire::stable::members::Obstacles;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, RandomId, ReplicaId};
 use mareedb_ipc::world::min_level;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum interval between sends of the full view.
 const VIEW_MS: u64 = 200;
@@ -30,6 +32,9 @@ const BUILD_MS: u64 = 20;
 
 /// Interval at which the followers' append latencies are sent.
 const APPENDS_MS: u64 = 1_000;
+
+/// Maximum number of groups in each list of a node's obstacles.
+const OBSTACLES_MAX: usize = 1_024;
 
 /// A group, the role of this node's replica, the leader and its term.
 type GroupLeadership = (GroupId, State, Option<ReplicaId>, u64);
@@ -146,6 +151,17 @@ impl Announcer {
     }
 }
 
+/// Returns what keeps this node's replicas from taking part. `copied` are the groups of an unverified copy.
+pub(super) fn obstacles(tamperlock: &TamperLock, copied: Option<&Groups>) -> Obstacles {
+    let abstaining = || copied.into_iter().flat_map(Groups::all).filter(|replica| replica.abstains());
+    let awaited: BTreeSet<NodeId> = abstaining().flat_map(Replica::awaited_nodes).collect();
+    Obstacles {
+        lacks_space: tamperlock.lacking_space().take(OBSTACLES_MAX).collect(),
+        abstains: abstaining().map(Replica::group).take(OBSTACLES_MAX).collect(),
+        awaited: awaited.into_iter().collect(),
+    }
+}
+
 /// Sends this node's state to the other members.
 pub(super) fn ping(io: &Io, cluster: &mut Cluster, health: &Health, groups: Option<&Groups>, accepts_leadership: bool) {
     let now = io.now();
@@ -237,6 +253,7 @@ pub(super) fn build_view(
         clock_ahead: health.clocks.is_ahead(),
         now,
     });
+    view.obstacles = cluster.all_obstacles(now);
     cluster.record_leader(&view, now);
     match mode {
         Mode::Raft(raft) => raft.complete_view(&mut view, now),

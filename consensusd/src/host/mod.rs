@@ -14,6 +14,7 @@ mod admin;
 mod announce;
 mod bft;
 mod cluster;
+mod copied;
 mod events;
 mod groups;
 mod health;

@@ -1,6 +1,7 @@
 //! Requests the stored state from storaged's shards, at startup and whenever a replica has stopped. Replicas start from
 //! it.
 
+use super::copied::CopyCheck;
 use super::io::Io;
 use crate::storage::log_link::OnDurable;
 use crate::storage::shard_map::ShardMap;
@@ -16,6 +17,7 @@ pub(super) struct StoredState {
     dropped: BTreeSet<ReplicaId>,
     /// The node's records, until all shards have reported.
     records: Vec<NodeRecord>,
+    pub copy: CopyCheck,
 }
 
 #[derive(Default)]
@@ -57,6 +59,7 @@ impl StoredState {
             map: ShardMap::new(config, shards),
             dropped: BTreeSet::new(),
             records: Vec::new(),
+            copy: CopyCheck::default(),
         }
     }
 
@@ -148,6 +151,7 @@ impl StoredState {
         if !was_known {
             replicas.iter().for_each(|state| self.map.record(state.group, shard));
             if shard == 0 {
+                self.copy = CopyCheck::new(&records);
                 self.records = records;
             }
         }

@@ -1,6 +1,7 @@
 //! The report that each node sends to its peers about itself. Added in release 0.2.
 
 use bytes::Bytes;
+use mareedb_ipc::wire::stable::members::Obstacles;
 use mareedb_ipc::wire::{NodeId, WireError, decode_first, encode};
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +30,9 @@ pub struct NodeReport {
     /// The number of partitions that fit in the node's memory. Release 0.4 does not report it.
     #[serde(skip)]
     pub partitions_max: Option<u64>,
+    /// What keeps the node's replicas from taking part. If nothing does, the report ends before this field.
+    #[serde(skip)]
+    pub obstacles: Obstacles,
 }
 
 /// The part of a report that was added in release 0.4.

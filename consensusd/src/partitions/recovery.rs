@@ -66,13 +66,14 @@ fn transactions_at_risk(online: &Online<'_>, survivor: &Survivor) -> String {
 }
 
 /// Chooses the replica from which a group continues, given the names of the nodes that the operator declares `lost`.
+/// The replicas on the `abstaining` nodes are unverified copies, which do not count towards a majority (MEM-13).
 ///
 /// # Errors
 /// REC-5: returns an error if the group can still have a majority. Also describes the recovery in an error, unless
 /// `lost` has all offline nodes of the group.
 pub fn choose<'a>(
     metadata: &Metadata,
-    online: &Online<'a>,
+    (online, abstaining): (&Online<'a>, &[NodeId]),
     group: GroupId,
     lost: &[String],
 ) -> Result<(NodeId, &'a Survivor), MembersError> {
@@ -100,8 +101,8 @@ pub fn choose<'a>(
          maree-db-cli backup --partial FILE",
         )
     })?;
-    let has_majority =
-        |voters: &Vec<NodeId>| voters.iter().filter(|it| online.contains_key(it)).count() > voters.len() / 2;
+    let votes = |node: &&NodeId| online.contains_key(node) && !abstaining.contains(node);
+    let has_majority = |voters: &Vec<NodeId>| voters.iter().filter(votes).count() > voters.len() / 2;
     let is_available = survivor.voters.iter().all(has_majority);
     planted!(MajorityRecovered => let is_available = false);
     if is_available {
@@ -139,7 +140,7 @@ pub fn choose<'a>(
 pub fn start(
     metadata: &Metadata,
     reports: &Reports<'_>,
-    online: &Online<'_>,
+    (online, abstaining): (&Online<'_>, &[NodeId]),
     group: GroupId,
     lost: &[String],
 ) -> Result<Metadata, MembersError> {
@@ -148,7 +149,7 @@ pub fn start(
     if reports.contains_key(&group) {
         return Err(precondition_failed(format!("{group} has a leader, so it needs no recovery"), NOTHING_TO_DO));
     }
-    let (node, survivor) = choose(metadata, online, group, lost)?;
+    let (node, survivor) = choose(metadata, (online, abstaining), group, lost)?;
     // The era must also exceed that of an earlier attempt, whose survivor may have started it before it was lost too.
     let earlier = metadata.recoveries.get(&group).map_or(0, |(_, term)| *term);
     let term = next_era(survivor.last.map_or(0, |last| last.term).max(earlier));

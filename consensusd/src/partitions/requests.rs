@@ -50,7 +50,12 @@ pub fn evaluate(
             }
             (record.leader, record.is_leader_pinned) = (Some(node), true);
         }
-        PartitionAction::Recover { group, lost } => next = recovery::start(metadata, reports, online, *group, lost)?,
+        PartitionAction::Recover { group, lost } => {
+            let reported = observed.iter().filter_map(|(node, it)| Some((*node, &it.report.as_ref()?.obstacles)));
+            let abstaining: Vec<_> =
+                reported.filter(|(_, it)| it.abstains.contains(group)).map(|(node, _)| node).collect();
+            next = recovery::start(metadata, reports, (online, &abstaining), *group, lost)?;
+        }
         PartitionAction::Place { group, .. } if metadata.pending_child(*group).is_some() => {
             return Ok(Decision::Wait(format!("{group} to finish its split")));
         }

@@ -208,6 +208,13 @@ impl Raft {
         Status::from_metrics(&self.inner.metrics().borrow_watched())
     }
 
+    /// Returns the last committed entry, unless this replica's term is later than `term`.
+    pub fn committed_by_term(&self, term: u64) -> Option<LogPosition> {
+        let metrics = self.inner.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.local_committed.as_ref().filter(|_| metrics.current_term <= term).map(position)
+    }
+
     /// Returns the group's current members.
     pub fn members(&self) -> Members {
         Members(self.inner.metrics().borrow_watched().membership_config.clone())

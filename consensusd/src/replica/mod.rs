@@ -1,10 +1,12 @@
 //! The local replica of a Raft group, including its proposals and read indexes. Requests from peers are handled in
 //! `requests`.
 
+mod abstention;
 pub mod append_stream;
 pub mod election_cause;
 pub mod fast_election;
 mod first_election;
+mod fork;
 pub mod leader_hint;
 pub mod proposals;
 pub mod read_index;
@@ -27,6 +29,7 @@ use crate::rt::{self, Thread};
 use crate::storage::log_link::LogLink;
 use crate::storage::session::StorageSession;
 use crate::storage::unchanged::UnchangedRecords;
+use abstention::Abstention;
 use append_stream::IncomingStream;
 use election_cause::ElectionCause;
 use fast_election::FastElection;
@@ -45,6 +48,7 @@ use start::Started;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 use tickets::commits::Commits;
 use tickets::issuer::Issuer;
 use tokio::sync::Semaphore;
@@ -74,6 +78,11 @@ struct Shared {
     streams: Mutex<BTreeMap<ReplicaId, IncomingStream>>,
     /// Held while the first chunk of a snapshot is written and while a complete snapshot is installed.
     installing: tokio::sync::Mutex<()>,
+    /// When the last snapshot chunk arrived, or else when the replica started.
+    chunk_at: Mutex<Instant>,
+    /// Whether a leader has contradicted a committed entry.
+    is_forked: AtomicBool,
+    abstention: Mutex<Option<Abstention>>,
     /// The latest term for which a task is monitoring leadership transfers.
     watched_term: AtomicU64,
     /// Limits the number of peer requests that are waiting for Raft.
@@ -174,6 +183,9 @@ impl Replica {
             rpc: started.rpc,
             streams: Mutex::default(),
             installing: tokio::sync::Mutex::default(),
+            chunk_at: Mutex::new(rt::now()),
+            is_forked: AtomicBool::new(false),
+            abstention: Mutex::default(),
             watched_term: AtomicU64::new(0),
             request_permits: Arc::new(Semaphore::new(requests::WAITING_MAX)),
             election_cause,
@@ -198,7 +210,7 @@ impl Replica {
         rt::sleep(longest * FOUNDER_TIMEOUTS).await;
         if let Some(replica) = weak.upgrade().map(Replica) {
             replica.0.awaits_founder.store(false, Ordering::Relaxed);
-            replica.set_candidacy(replica.candidacy());
+            replica.update_campaigns();
         }
     }
 
@@ -242,7 +254,13 @@ impl Replica {
     /// Sets whether this replica may campaign.
     pub fn set_candidacy(&self, candidacy: Candidacy) {
         *self.0.candidacy.lock() = candidacy;
-        self.0.raft.allow_campaigns(candidacy == Candidacy::Yes && !self.0.awaits_founder.load(Ordering::Relaxed));
+        self.update_campaigns();
+    }
+    fn update_campaigns(&self) {
+        // The lock orders the updates from the main loop and from the replica's thread.
+        let candidacy = self.0.candidacy.lock();
+        let is_held_back = self.0.awaits_founder.load(Ordering::Relaxed) || self.abstains();
+        self.0.raft.allow_campaigns(*candidacy == Candidacy::Yes && !is_held_back);
     }
     /// Updates which data this replica accepts from its leader.
     pub fn update_accept_policy(&self, change: impl FnOnce(&mut AcceptPolicy)) {
@@ -259,7 +277,11 @@ impl Replica {
     }
     /// Returns whether this replica campaigns when its group has no leader.
     pub fn candidacy(&self) -> Candidacy {
-        *self.0.candidacy.lock()
+        if self.abstains() { Candidacy::No } else { *self.0.candidacy.lock() }
+    }
+    /// Returns the time since the last snapshot chunk from a leader, or else since the replica started.
+    pub fn chunk_silence(&self) -> Duration {
+        rt::now().saturating_duration_since(*self.0.chunk_at.lock())
     }
     /// Records a report from this partition's leader.
     pub fn leader_reported(&self, term: u64, leader: ReplicaId) {

@@ -5,6 +5,8 @@ use super::tickets::issuer::Witness;
 use super::{AcceptPolicy, Candidacy, Replica, SnapshotSources};
 use crate::messages::raft::{AppendRequest, Membership};
 use crate::rpc::frame::{Frame, Request, Response, Route};
+use crate::rt;
+use crate::storage::chunks::install_chunk;
 use crate::storage::unexpected_response;
 use mareedb_ipc::wire::stable::command::Cause;
 use mareedb_ipc::wire::stable::hello::PeerHello;
@@ -51,7 +53,14 @@ impl Replica {
                 Response::Rejected("the group was recovered without the sender".into()),
             );
         }
+        if let Some(reason) = self.abstention_from(&request) {
+            return self.respond(addr, route, call, Response::Rejected(reason.into()));
+        }
         if let Request::Append(request) | Request::Stream { request, .. } = &request {
+            if self.detects_fork(request) {
+                let reason = "the replica has committed entries that the leader lacks";
+                return self.respond(addr, route, call, Response::Rejected(reason.into()));
+            }
             self.0.leader_hint.lock().append_received(request.vote.term, route.from);
         }
         if let Request::Snapshot { .. } = &request {
@@ -285,7 +294,8 @@ impl Replica {
         if number == 0 {
             self.storage(StorageRequest::BeginInstall { group, install }).await?;
         }
-        self.storage(StorageRequest::InstallChunk { install, number, chunk }).await
+        *self.0.chunk_at.lock() = rt::now();
+        install_chunk(|request| self.0.storage_session.request(request), install, number, chunk).await
     }
 
     async fn storage(&self, request: StorageRequest) -> Result<(), String> {

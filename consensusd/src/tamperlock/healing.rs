@@ -26,6 +26,7 @@ pub fn sources(
     let healthy = healthy.filter_map(|member| Some((member, member.witness_report()?)));
     match quarantine.order.map(|order| order.from) {
         Some(Some(from)) => return ordered(members, from),
+        _ if quarantine.cause == QuarantineCause::Discarded => return serving(members, me),
         Some(None) => {}
         None => check_needs_no_operator(healthy.clone().map(|(_, report)| report), 0, integrity, quarantine, unix_ms)?,
     }
@@ -114,6 +115,19 @@ pub fn check_among_validators(
     }
 }
 
+/// Returns the sources for a discarded replica, which was only behind. As with a snapshot from the leader, any serving
+/// replica will do, and a seal confirms the copy afterwards (TL-3).
+fn serving(members: &[Member], me: NodeId) -> Result<Vec<NodeId>, Healing> {
+    let others = members.iter().filter(|member| member.node != me);
+    let mut sizes: Vec<_> =
+        others.filter_map(|it| Some((signed_size(it.healthy_report()?.head.as_ref()?), it.node))).collect();
+    sizes.sort_by_key(|(size, _)| std::cmp::Reverse(*size));
+    if sizes.is_empty() {
+        return Err(Healing::Waiting("no other replica is serving".into()));
+    }
+    Ok(sizes.into_iter().map(|(_, node)| node).collect())
+}
+
 fn ordered(members: &[Member], from: NodeId) -> Result<Vec<NodeId>, Healing> {
     let Some(source) = members.iter().find(|member| member.node == from) else {
         let reason = "the chosen source node no longer has a replica";
@@ -137,8 +151,17 @@ fn check_needs_no_operator<'a>(
     quarantine: &Quarantine,
     unix_ms: u64,
 ) -> Result<(), Healing> {
+    match quarantine.cause {
+        QuarantineCause::Discarded => return Ok(()),
+        // TL-9
+        QuarantineCause::Forked => {
+            return Err(Healing::NeedsOperator("it may hold the only copy of acknowledged writes".into()));
+        }
+        _ => {}
+    }
     let last = integrity.rebuilt.as_ref();
-    let last = last.filter(|last| last.quarantine.cause != QuarantineCause::Ordered);
+    let last =
+        last.filter(|last| !matches!(last.quarantine.cause, QuarantineCause::Ordered | QuarantineCause::Discarded));
     if last.is_some_and(|last| unix_ms.abs_diff(last.unix_ms) < RECURRENCE_MS) {
         let reason = "the replica was rebuilt less than a day ago and is in quarantine again";
         return Err(Healing::NeedsOperator(reason.into()));
@@ -234,6 +257,21 @@ mod tests {
         assert!(planned(&members).starts_with("Waiting(\"a majority"));
         order(&mut members, Some(2));
         assert_eq!(planned(&members), "[2]");
+    }
+
+    #[test]
+    fn tl_9_a_forked_replica_is_kept_and_a_discarded_one_needs_only_one_source() {
+        let mut members = first_outvoted(3);
+        let set_cause = |members: &mut [Member], cause| {
+            change(members, 1, |it| it.integrity.quarantine.as_mut().unwrap().cause = cause);
+        };
+        set_cause(&mut members, QuarantineCause::Forked);
+        assert!(planned(&members).starts_with("NeedsOperator(\"it may hold the only copy"));
+        set_cause(&mut members, QuarantineCause::Discarded);
+        members[1].report = None;
+        assert_eq!(planned(&members), "[3]");
+        members[2].report = None;
+        assert!(planned(&members).starts_with("Waiting("));
     }
 
     #[test]

@@ -11,6 +11,7 @@
 
 pub mod compare;
 pub mod cosign;
+pub mod discard;
 pub mod healing;
 pub mod seals;
 pub mod serve;

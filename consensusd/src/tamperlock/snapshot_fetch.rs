@@ -7,10 +7,11 @@ use super::{Group, majority, unexpected};
 use crate::messages::tamperlock::{ChainRequest, ChainResponse};
 use crate::replica::{AcceptPolicy, Replica, SnapshotSources};
 use crate::rt;
+use crate::storage::chunks::install_chunk;
 use bytes::Bytes;
 use futures::future::join;
 use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
-use mareedb_ipc::wire::stable::tamperlock::{Difference, Head, Quarantine};
+use mareedb_ipc::wire::stable::tamperlock::{Difference, Head, Quarantine, QuarantineCause};
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{NodeId, RandomId};
 use mareedb_planted::planted;
@@ -127,8 +128,7 @@ impl SnapshotFetch {
             let pairs = chunk.entries.iter();
             let bytes: usize = pairs.map(|(key, value)| key.len() + value.len()).sum();
             cursor = chunk.next.clone();
-            let request = StorageRequest::InstallChunk { install, number, chunk };
-            group.storage(request).await?;
+            install_chunk(|request| group.link.request(request), install, number, chunk).await?;
             self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         }
         match group.storage(StorageRequest::ReceivedHead { install }).await? {
@@ -156,7 +156,9 @@ impl SnapshotFetch {
     /// TL-5: checks that the snapshot extends past the divergence and that a majority of the voters has its root.
     fn check(&self, head: Head, ballots: &[Ballot], majority: usize) -> Result<(), String> {
         planted!(SnapshotUnconfirmed => return Ok(()));
-        if self.quarantine.order.is_some_and(|it| it.from.is_some()) {
+        // A discarded replica has no state to protect, and catches up like any other that is behind.
+        let is_discarded = self.quarantine.cause == QuarantineCause::Discarded;
+        if is_discarded || self.quarantine.order.is_some_and(|it| it.from.is_some()) {
             return Ok(());
         }
         let needed = match self.quarantine.cause.difference() {
@@ -216,7 +218,7 @@ async fn check_history(replica: &Replica, meta: &SnapshotMeta) -> Result<(), Str
 mod tests {
     use super::*;
     use crate::tamperlock::testing::{SEAL, ballots, signed};
-    use mareedb_ipc::wire::stable::tamperlock::{QuarantineCause, RebuildOrder};
+    use mareedb_ipc::wire::stable::tamperlock::RebuildOrder;
 
     fn fetch(cause: QuarantineCause, order: Option<RebuildOrder>) -> Arc<SnapshotFetch> {
         let quarantine = Quarantine { cause, since_unix_ms: 0, order };

@@ -5,6 +5,7 @@
 
 mod bootstrap;
 mod cluster;
+mod copies;
 mod members;
 mod network;
 mod partitions;

@@ -10,7 +10,9 @@ use mareedb_consensusd::members::testing::apply_txn;
 use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::command::{Command, Item, Outcome, TxnResult, unstamp};
 use mareedb_ipc::wire::stable::forwarded::{ReadError, ReadResponse};
-use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
+use mareedb_ipc::wire::stable::log::{
+    COPY_RECORD, EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta,
+};
 use mareedb_ipc::wire::stable::tamperlock::{Head, IntegrityStatus, SealMark};
 use mareedb_ipc::wire::storage::HoldStatus;
 use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageRequest, StorageResponse, ToStorage};
@@ -68,7 +70,7 @@ pub struct Disk {
     pub has_old_level: AtomicBool,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Content {
     pub groups: BTreeMap<GroupId, Group>,
     pub records: BTreeMap<String, NodeRecord>,
@@ -78,6 +80,13 @@ pub struct Content {
 impl Disk {
     pub fn inspect<T>(&self, read: impl FnOnce(&Content) -> T) -> T {
         read(&lock(&self.content))
+    }
+
+    /// Replaces the content with a copy, which storaged recognises as such. storaged must be stopped.
+    pub fn restore(&self, mut copy: Content) {
+        let value = mareedb_ipc::wire::encode(&RandomId::generate()).into();
+        copy.records.insert(COPY_RECORD.into(), NodeRecord { name: COPY_RECORD.into(), value });
+        *lock(&self.content) = copy;
     }
 
     /// Waits until `check` returns a value for the disk's content. Panics on timeout.
@@ -366,6 +375,7 @@ fn sealed_chain() -> ChainStatus {
         tree: 0,
         chain: Some(ChainState { first_index: 0, since: Revision(0), head, oldest_leaf: 0, seal: Some(seal) }),
         is_sealing: false,
+        lacks_space: false,
         integrity: IntegrityStatus { seal: Some(head), ..IntegrityStatus::default() },
     }
 }

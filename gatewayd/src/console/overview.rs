@@ -2,7 +2,8 @@
 
 use super::partitions::partitions;
 use crate::diagnostics::{
-    CHAIN_MISMATCH, Diagnosis, DiagnosticInput, Headline, SILENT_MS, fault_tolerance, member_status, tamperlock,
+    CHAIN_MISMATCH, DATA_COPIED, Diagnosis, DiagnosticInput, Headline, NO_SPACE_TO_CATCH_UP, SILENT_MS,
+    fault_tolerance, member_status, tamperlock,
 };
 use crate::stats::load;
 use crate::telemetry::metrics::{DISK, STEPS};
@@ -235,6 +236,8 @@ fn state(
             "SLOW_LINK" => "slow link",
             CHAIN_MISMATCH => "replica diverged",
             "MEMBER_BEHIND" => "lagging",
+            NO_SPACE_TO_CATCH_UP => "disk too small",
+            DATA_COPIED => "copied data",
             "VALIDATOR_LIED" => "double-signed",
             "VALIDATOR_FAULTY" => "faulty",
             "VALIDATOR_SILENT" | "VALIDATOR_ABSTAINS" | "STALE_DISK" | "CLONED" => "not voting",

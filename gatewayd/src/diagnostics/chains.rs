@@ -5,6 +5,7 @@ use super::findings::is_shell_safe;
 use crate::text::{count, duration, list, sanitize, sentence};
 use mareedb_api::v1;
 use mareedb_api::values::{GroupKind, Healing, QuarantineCause, TrustState};
+use mareedb_ipc::wire::stable;
 use mareedb_ipc::wire::view::ClusterView;
 use std::collections::BTreeSet;
 
@@ -23,10 +24,13 @@ pub(super) fn findings(view: &ClusterView, chains: &[v1::Chain]) -> Vec<v1::Reas
         found.extend(all_quarantined(view, chain));
         found.extend(chain.mismatch.iter().flat_map(|one| mismatch(chain, one)));
         let replicas = quarantined_replicas(view, chain);
-        found.extend(replicas.map(|(node, quarantine)| quarantined(chain, node, quarantine)));
+        found.extend(replicas.map(|(node, quarantine)| match is_forked(quarantine) {
+            true => forked(view, chain, node, quarantine),
+            false => quarantined(chain, node, quarantine),
+        }));
     }
     // If the local replica cannot be opened, its quarantine may be all that this node knows about.
-    if let Some(reason) = &view.quarantine
+    if let Some(reason) = own_quarantine(view)
         && !found.iter().any(|one| one.node.as_ref() == Some(&view.me.name))
     {
         let (name, reason) = (&view.me.name, sanitize(reason));
@@ -56,13 +60,55 @@ fn adapt_to_bft(found: &mut v1::Reason) {
 /// Returns the names of the nodes that have a quarantined replica.
 pub(super) fn quarantined_nodes(view: &ClusterView, chains: &[v1::Chain]) -> Vec<String> {
     let replicas = chains.iter().flat_map(|chain| quarantined_replicas(view, chain));
-    let own = view.quarantine.as_ref().map(|_| view.me.name.as_str());
+    let own = own_quarantine(view).map(|_| view.me.name.as_str());
     let names = replicas.map(|(node, _)| node).chain(own);
     names.map(str::to_owned).collect()
 }
 
-/// Returns a chain's quarantined replicas. Offline nodes are skipped because they are reported as down.
+/// Returns the reason for this node's quarantine, unless it has only discarded outdated data.
+fn own_quarantine(view: &ClusterView) -> Option<&String> {
+    view.quarantine.as_ref().filter(|reason| **reason != stable::tamperlock::QuarantineCause::Discarded.to_string())
+}
+
+fn is_discarded(quarantine: &v1::Quarantine) -> bool {
+    quarantine.cause == QuarantineCause::Discarded.as_str()
+}
+
+fn is_forked(quarantine: &v1::Quarantine) -> bool {
+    quarantine.cause == QuarantineCause::Forked.as_str()
+}
+
+/// Returns a chain's quarantined replicas whose data is in doubt.
 fn quarantined_replicas<'a>(
+    view: &'a ClusterView,
+    chain: &'a v1::Chain,
+) -> impl Iterator<Item = (&'a str, &'a v1::Quarantine)> {
+    replicas_out_of_service(view, chain).filter(|(_, quarantine)| !is_discarded(quarantine))
+}
+
+/// Returns a finding for each replica that has discarded its outdated data. That is no TamperLock alarm.
+pub(super) fn discarded(view: &ClusterView, chains: &[v1::Chain]) -> Vec<v1::Reason> {
+    let mut found = Vec::new();
+    for chain in chains {
+        for (node, quarantine) in replicas_out_of_service(view, chain).filter(|(_, it)| is_discarded(it)) {
+            let (suffix, cause, healing) = (group_suffix(chain), &quarantine.cause_text, &quarantine.healing_text);
+            let explanation = format!(
+                "{} It still votes and stores the log, and serves reads once the snapshot has arrived. {}",
+                sentence(cause),
+                sentence(healing)
+            );
+            let behind = finding("MEMBER_BEHIND", format!("the replica{suffix} on {node} is catching up: {cause}"))
+                .with_node(node)
+                .with_summary(format!("The replica{suffix} on {node} is catching up"), explanation)
+                .with_runbook("docs/runbooks/copy-behind.md");
+            found.push(v1::Reason { since_unix_ms: Some(quarantine.since_unix_ms), ..behind });
+        }
+    }
+    found
+}
+
+/// Returns a chain's quarantined replicas. Offline nodes are skipped because they are reported as down.
+fn replicas_out_of_service<'a>(
     view: &'a ClusterView,
     chain: &'a v1::Chain,
 ) -> impl Iterator<Item = (&'a str, &'a v1::Quarantine)> {
@@ -130,7 +176,8 @@ fn all_quarantined(view: &ClusterView, chain: &v1::Chain) -> Option<v1::Reason> 
         .level(level::BAD)
         .with_summary(format!("Unavailable: {summary}"), explanation)
         .with_command("Return the trusted replica to service unchanged:", repair_command(chain, "release", "TRUSTED"));
-    Some(rebuild_from_trusted(found, chain, "NODE"))
+    let has_fork = online.iter().filter_map(|replica| replica.quarantine.as_ref()).any(is_forked);
+    Some(if has_fork { found } else { rebuild_from_trusted(found, chain, "NODE") })
 }
 
 /// Builds a repair command for this group only, since another group's correct replica may be on a different node.
@@ -217,6 +264,34 @@ fn quarantined(chain: &v1::Chain, node: &str, quarantine: &v1::Quarantine) -> v1
     }
     let release = repair_command(chain, "release", name);
     found.with_command("Release the replica only if its data is correct:", release)
+}
+
+/// TL-9: returns the finding for a replica that may hold the only copy of acknowledged writes. It offers no rebuild.
+fn forked(view: &ClusterView, chain: &v1::Chain, node: &str, quarantine: &v1::Quarantine) -> v1::Reason {
+    let suffix = group_suffix(chain);
+    let cluster = view.me.cluster.map_or("ID".to_owned(), |id| id.to_string());
+    let message = format!(
+        "the replica{suffix} on {node} has committed entries that the other replicas lack, so it may hold the only \
+         copy of acknowledged writes; keep its data directory and see {RUNBOOK}"
+    );
+    let explanation = format!(
+        "The other nodes have continued from an older state, such as a disk snapshot. The replica is left unchanged. \
+         To keep its writes, continue the cluster from {node}, and then repeat the writes that the others have \
+         accepted since. Keep its data directory until you have decided."
+    );
+    let found = chain_finding(message)
+        .with_node(node)
+        .with_summary(format!("The replica{suffix} on {node} has writes that the others have lost"), explanation)
+        .with_command("Save what the other nodes have accepted since:", "maree-db-cli backup FILE")
+        .with_command(
+            format!("Stop all nodes, and run on {node}:"),
+            format!("maree-db-server recover apply --cluster {cluster} --accept-damage"),
+        )
+        .with_command(
+            format!("Start {node} and return its replicas to service:"),
+            format!("{TAMPERLOCK} release {}", argument(node)),
+        );
+    v1::Reason { since_unix_ms: Some(quarantine.since_unix_ms), ..found }
 }
 
 /// Returns whether a majority of voters is confirmed and not quarantined, so that a rebuild needs no operator to choose

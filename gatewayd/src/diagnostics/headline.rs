@@ -2,7 +2,7 @@
 
 use super::explain::level;
 use super::findings::{Voters, is_voter};
-use super::{CHAIN_MISMATCH, Diagnosis, DiagnosticInput, quorum};
+use super::{CHAIN_MISMATCH, DATA_COPIED, Diagnosis, DiagnosticInput, quorum};
 use crate::text::{count, duration, list};
 use crate::view::lacks_majority;
 use mareedb_api::v1;
@@ -56,6 +56,9 @@ pub(crate) fn headline(input: &DiagnosticInput<'_>, view: &ClusterView, diagnosi
             from_first_reason(level::BAD)
         }
         Verdict::NoQuorum if has("NO_QUORUM") => no_quorum(input, view),
+        Verdict::NoQuorum if let Some(copy) = diagnosis.reasons.iter().find(|it| it.code == DATA_COPIED) => {
+            Headline::new(level::BAD, format!("No leader: {}", copy.headline), &copy.means)
+        }
         // The problem is local to this node, so the others may still be serving.
         Verdict::NoQuorum if has("NO_LEADER") && first.is_some_and(|cause| cause.node.is_some()) => {
             from_first_reason(level::BAD)

@@ -10,6 +10,7 @@ mod explain;
 mod findings;
 mod headline;
 mod node_reports;
+mod obstacles;
 mod placement;
 mod quorum;
 mod security;
@@ -20,6 +21,7 @@ pub(crate) use explain::{Explain, finding, level};
 pub(crate) use findings::{LAGGING_MS, disk_full, is_voter, member_status};
 pub(crate) use headline::{Headline, fault_tolerance, headline, starting};
 pub(crate) use node_reports::{SLOW_FACTOR, SLOW_WRITE_US, disk_low, has_slow_disk, report_findings};
+pub(crate) use obstacles::{DATA_COPIED, NO_SPACE_TO_CATCH_UP};
 pub(crate) use security::expiries;
 
 use findings::Voters;
@@ -202,7 +204,15 @@ pub(crate) fn diagnose(input: &DiagnosticInput<'_>, view: &ClusterView, report_f
         .into_iter()
         .partition(|found| found.code == security::CERTIFICATE_EXPIRES && found.level == level::WARN);
     let chain_findings = chains::findings(view, &input.chains);
-    if verdict == Verdict::Healthy && !(full.is_empty() && chain_findings.is_empty() && expiring.is_empty()) {
+    let mut obstacles = obstacles::findings(view);
+    let is_explained = |by: &[v1::Reason], found: &v1::Reason| {
+        found.code == "MEMBER_BEHIND" && by.iter().any(|it| it.node == found.node)
+    };
+    let mut discarded = chains::discarded(view, &input.chains);
+    discarded.retain(|found| !is_explained(&obstacles, found));
+    obstacles.extend(discarded);
+    reasons.retain(|found| !is_explained(&obstacles, found));
+    if verdict == Verdict::Healthy && [&full, &chain_findings, &expiring, &obstacles].iter().any(|it| !it.is_empty()) {
         verdict = Verdict::Degraded;
     }
     // If a quarantine is the cause, neither an election nor waiting will help.
@@ -225,9 +235,10 @@ pub(crate) fn diagnose(input: &DiagnosticInput<'_>, view: &ClusterView, report_f
         && group_counts.any(|(able, quorum)| able < quorum);
     let crash_looping = report_findings.iter().filter(|found| found.code == "CRASH_LOOP");
     let mut unstable: Vec<String> = crash_looping.filter_map(|found| found.node.clone()).collect();
-    let failed = chain_findings.iter().chain(&full);
+    let failed = chain_findings.iter().chain(&full).chain(&obstacles);
     unstable.extend(failed.filter_map(|found| found.node.clone()));
     reasons.extend(chain_findings);
+    reasons.extend(obstacles);
     reasons.extend(full);
     reasons.extend(expiring);
     unstable.extend(bft::unhealthy_validators(view).filter(|member| member.online).map(|member| member.name.clone()));

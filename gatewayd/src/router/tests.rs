@@ -240,6 +240,7 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
         groups: vec![group(META_GROUP, meta), group(FIRST_DATA_GROUP, data)],
         waiting: Vec::new(),
         moved: Vec::new(),
+        obstacles: Vec::new(),
         is_missing_data: false,
         has_metadata: true,
         can_finalize: false,

@@ -652,7 +652,7 @@ export interface ChainCopy {
 /** The state of a quarantined replica, which does not apply entries, serve reads or lead. It still votes and stores the
  * log. */
 export interface Quarantine {
-  /** One of damaged (corrupt files), outvoted (differs from the majority) or ordered (requested by an operator). */
+  /** One of damaged, outvoted, ordered, discarded or forked. docs/tamperlock.md describes the causes. */
   cause: string;
   /** Human-readable cause, including the file or the point of divergence. */
   cause_text: string;
@@ -670,7 +670,7 @@ export interface Quarantine {
 export interface Rebuilt {
   /** Time of the rebuild by the node's clock, in Unix milliseconds. */
   at_unix_ms: number;
-  /** Cause of the quarantine: damaged, outvoted or ordered. */
+  /** Cause of the quarantine: damaged, outvoted, ordered, discarded or forked. */
   cause: string;
   /** Human-readable cause. */
   cause_text: string;

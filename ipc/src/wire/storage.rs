@@ -403,6 +403,8 @@ pub enum StorageResponse {
     },
     /// The response to `Holds`.
     Holds(Vec<OpenHold>),
+    /// The response to `InstallChunk` if the disk is full. The chunk may be resent.
+    DiskFull,
 }
 
 /// What a leader must know about the state of its group, mainly the parts of transactions that it holds (ADR 70).

@@ -221,6 +221,8 @@ pub struct ChainStatus {
     pub chain: Option<ChainState>,
     /// Whether the replica is computing a seal.
     pub is_sealing: bool,
+    /// Whether the disk was too full for a snapshot that the replica still needs.
+    pub lacks_space: bool,
     /// The replica's integrity status.
     pub integrity: IntegrityStatus,
 }
@@ -234,6 +236,11 @@ pub enum IntegrityChange {
     Confirm,
     /// Executes an operator's order.
     Order(OperatorOrder),
+    /// Deletes the replica's state and quarantines it, so that a snapshot fits on the disk (TL-10).
+    Discard {
+        /// The size of the chain that a majority has exceeded. The change is rejected if the replica has another.
+        size: u64,
+    },
 }
 
 /// The result of this node's comparison of a replica's chain with the others.

@@ -4,7 +4,7 @@ use super::bft::BftView;
 use super::partition::{PartitionSettings, PartitionView};
 use super::stable::hello::{NodeIdentity, Reason};
 use super::stable::log::KeyRange;
-use super::stable::members::Announcement;
+use super::stable::members::{Announcement, Obstacles};
 use super::{GroupId, LogPosition, NodeId, ReplicaId};
 use mareedb_planted::planted;
 use serde::{Deserialize, Serialize};
@@ -41,6 +41,8 @@ pub struct ClusterView {
     pub waiting: Vec<(String, String)>,
     /// The name and actual address of each member that is not at the address that the other members dial.
     pub moved: Vec<(String, String)>,
+    /// The online members that report obstacles, including this node.
+    pub obstacles: Vec<(NodeId, Obstacles)>,
     /// Whether all members support a higher format level than the current one, so that an upgrade can be finalized.
     pub can_finalize: bool,
     /// The format level that the logs may use, or 0 if unknown.

@@ -60,6 +60,10 @@ faults! {
     FounderBegins,
     /// A node started from a copy of a member's data directory is accepted as that member (MEM-1).
     CopyCounts,
+    /// A replica whose files are a copy votes at once (MEM-13).
+    CopyVotes,
+    /// A restart makes a node forget that its files are a copy (MEM-13).
+    CopyForgotten,
     /// Frames from a node that has no metadata record are ignored (MEM-2).
     StrangersRefused,
     /// A voter change that another leader started is never completed (MEM-4).
@@ -384,6 +388,14 @@ faults! {
     SnapshotUnconfirmed,
     SocketFollowsPolicy,
     SourceUnsealed,
+    /// A snapshot replaces a replica that has committed entries which the snapshot lacks (TL-9).
+    ForkReplaced,
+    /// Appends that contradict a committed entry are passed to Raft (TL-9).
+    ForkUnnoticed,
+    /// A replica discards its state although no majority holds a newer one (TL-10).
+    DiscardsAlone,
+    /// A replica discards its state although it has applied more entries since the decision (TL-10).
+    DiscardsNewer,
     SplitDividesExpiry,
     SplitIgnoresHolds,
     SplitIgnoresMemory,

@@ -336,10 +336,10 @@ fn snapshot(store: &Store, body: StorageRequest) -> Result<StorageResponse, Stor
             store.begin_install(group, install)?;
             StorageResponse::Done
         }
-        StorageRequest::InstallChunk { install, number, chunk } => {
-            store.install_chunk(install, number, &chunk)?;
-            StorageResponse::Done
-        }
+        StorageRequest::InstallChunk { install, number, chunk } => match store.install_chunk(install, number, &chunk) {
+            Err(error) if error.is_disk_full() => StorageResponse::DiskFull,
+            result => result.map(|()| StorageResponse::Done)?,
+        },
         StorageRequest::BeginRebuild { group, install } => {
             store.begin_rebuild(group, install)?;
             StorageResponse::Done

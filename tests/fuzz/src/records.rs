@@ -9,6 +9,7 @@ use mareedb_ipc::wire::stable::command::{Op, Rules};
 use mareedb_ipc::wire::stable::log::{KeyRange, NodeRecord};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, ReplicaId, encode};
 use mareedb_storaged::io::{Disk as _, StdDisk};
+use mareedb_storaged::origin::Origin;
 use mareedb_storaged::state::{Store, StoreError, StoreOptions};
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
@@ -43,6 +44,8 @@ enum Disk {
     RawValues(Vec<u8>),
     /// A tree's file list with a valid checksum, after flipping bits as in `Current`.
     FileList(Vec<(u16, u8)>),
+    /// An `origin` file with arbitrary bytes.
+    Origin(Vec<u8>),
 }
 
 fn record(name: &str, value: Option<Bytes>) -> Option<NodeRecord> {
@@ -178,6 +181,17 @@ fn check_key(file: &[u8]) {
     }
 }
 
+/// Whatever an `origin` file holds, the next start must come to the same result.
+fn check_origin(file: &[u8]) {
+    let dir = tempfile::tempdir().expect("failed to create a directory");
+    let log = dir.path().join("log/shard-0");
+    std::fs::create_dir_all(&log).and(std::fs::write(log.join("origin"), file)).expect("failed to write the file");
+    let read = || Origin::read(dir.path()).expect("failed to read the file");
+    let first = read();
+    first.save();
+    assert_eq!(read().record(), first.record());
+}
+
 fn read_metadata(items: &[(Bytes, Bytes)]) -> Option<Metadata> {
     let pairs = items.iter().map(|(key, value)| (key, value));
     Metadata::read(pairs).ok()?
@@ -239,6 +253,7 @@ pub fn run(mut bytes: &[u8]) {
         }
         Some(Disk::RawValues(file)) => check_values(&file),
         Some(Disk::FileList(flips)) => check_file_list(&flips),
+        Some(Disk::Origin(file)) => check_origin(&file),
         None => {}
     }
 }
@@ -318,6 +333,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     for suffix in [vec![], vec![0]] {
         seeds.push(encode(&Disk::Key { key: 7, suffix }));
     }
+    seeds.push(encode(&Disk::Origin(vec![7, 1, 5, 9, 1, 3])));
     seeds.push(encode(&Disk::RawKey(b"MAREEKEY".to_vec())));
     seeds.push(encode(&Disk::RawKey(key_file(7)[..16].to_vec())));
     seeds.push(encode(&Disk::Metadata(to_pairs(&Metadata::initial(&bootstrap::proposal())))));

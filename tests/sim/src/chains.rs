@@ -166,6 +166,10 @@ fn is_explained(cause: &QuarantineCause, tampered: &Tampered, tree: (GroupId, u6
         QuarantineCause::Damaged(_) => tampered.edited.contains_key(&tree),
         QuarantineCause::Outvoted(_) => tampered.diverged.contains(&tree),
         QuarantineCause::Ordered => tampered.has_order,
+        // The decision to discard has its own tests. Losing the last good state would fail the other checks.
+        QuarantineCause::Discarded => true,
+        // The simulation never rolls a disk back.
+        QuarantineCause::Forked => false,
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests cluster formation, membership changes and replica consistency.
 
 mod bootstrap;
+mod copies;
 mod discovery;
 pub mod healing;
 pub mod members;

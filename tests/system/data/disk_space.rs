@@ -2,13 +2,13 @@
 
 use super::{cli, client_at, cluster, run_ok};
 use crate::etcd::{EtcdClient, serving_etcd};
-use crate::support::{TestCluster, healthy, poll_until, test_cluster};
+use crate::support::{TestCluster, await_healthy, await_reason, cli_at, healthy, poll_until, stop, test_cluster};
 use mareedb_api::etcd as pb;
 use mareedb_client::{Client, Error, ErrorCode, prefix};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::disk::Disk;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 const SHORT_HISTORY: &str = "[storage]\nhistory_ms = 1000\n";
 const MIB: u64 = 1 << 20;
@@ -56,6 +56,12 @@ async fn idle_partitions_reclaim_the_space_of_deleted_keys_and_retained_history(
     assert_eq!(db.count(prefix("")).await, Ok(128));
 }
 
+fn set_data_dir(node: &mut Node, data: PathBuf) {
+    let config = std::fs::read_to_string(&node.config).unwrap();
+    std::fs::write(&node.config, config.replace(node.data.to_str().unwrap(), data.to_str().unwrap())).unwrap();
+    node.data = data;
+}
+
 /// Starts a node on a new file system in `dir` that has `free_bytes` of free space. Returns `None` if file systems
 /// cannot be mounted. The caller must drop the cluster before the disk.
 async fn node_on_small_disk(dir: &Path, free_bytes: u64, has_etcd: bool) -> Option<(Disk, TestCluster)> {
@@ -65,10 +71,7 @@ async fn node_on_small_disk(dir: &Path, free_bytes: u64, has_etcd: bool) -> Opti
     }
     let disk = Disk::new(&dir.join("image"), &dir.join("disk")).unwrap();
     let mut testbed = test_cluster(1, SHORT_HISTORY);
-    let (node, data) = (&mut testbed.cluster.nodes[0], dir.join("disk/data"));
-    let config = std::fs::read_to_string(&node.config).unwrap();
-    std::fs::write(&node.config, config.replace(node.data.to_str().unwrap(), data.to_str().unwrap())).unwrap();
-    node.data = data;
+    set_data_dir(&mut testbed.cluster.nodes[0], dir.join("disk/data"));
     disk.fill(free_bytes).unwrap();
     let testbed = if has_etcd { serving_etcd(testbed).await } else { healthy(testbed).await };
     Some((disk, testbed))
@@ -192,4 +195,70 @@ async fn a_wide_transaction_whose_history_would_not_fit_is_rejected() {
     let error = poll_until(rejection).await;
     assert!(error.message().contains("too little disk space"), "{error}");
     client.kv().txn(deletes(1_000)).await.unwrap();
+}
+
+/// Writes a value of 1 MB to each of the keys `a/N` and `z/N`.
+async fn put_large(db: &Client, numbers: Range<u32>) {
+    for key in numbers.flat_map(|number| [format!("a/{number}"), format!("z/{number}")]) {
+        poll_until(async || db.put(key.clone(), vec![7; 1_000_000]).await.map_err(|error| error.to_string())).await;
+    }
+}
+
+/// Waits until a node serves a key from its own replica.
+async fn await_local(node: &Node, key: &str) {
+    poll_until(async || match node.client().get(&format!("/v1/kv/{key}?consistency=stale")).await {
+        Ok(response) if response.status == 200 => Ok(()),
+        other => Err(format!("{other:?}\n{}", node.log_tail())),
+    })
+    .await;
+}
+
+/// TL-10
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "writes 300 MB to each of three nodes"]
+async fn a_returning_node_catches_up_on_a_disk_without_room_for_a_second_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    if !Disk::is_available(dir.path()) {
+        return eprintln!("SKIPPED: mounting a file system needs root");
+    }
+    let disk = Disk::new(&dir.path().join("image"), &dir.path().join("disk")).unwrap();
+    let mut testbed = test_cluster(3, SHORT_HISTORY);
+    set_data_dir(&mut testbed.cluster.nodes[2], dir.path().join("disk/data"));
+    let mut testbed = healthy(testbed).await;
+    let db = client_at(&testbed, 0);
+    poll_until(async || match cli_at(&testbed.cluster.nodes[0], &["partition", "split", "m"]) {
+        (0, _) => Ok(()),
+        (_, text) => Err(text),
+    })
+    .await;
+    put_large(&db, 0..50).await;
+    await_stored(&testbed.cluster.nodes[2], 80 * MIB..u64::MAX).await;
+    // The first time the data fits once, and the second time it has outgrown the disk.
+    for (fits, written) in [(true, 0..50), (false, 50..100)] {
+        let returning = &mut testbed.cluster.nodes[2];
+        stop(returning);
+        if fits {
+            disk.fill(40 * MIB).unwrap();
+        }
+        put_large(&db, written).await;
+        let keys = [format!("a-{fits}"), format!("z-{fits}")];
+        for key in &keys {
+            db.put(key.clone(), "").await.unwrap();
+        }
+        // The leaders keep their logs for a member that has only just left.
+        tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+        returning.start().unwrap();
+        if !fits {
+            await_stored(returning, 0..60 * MIB).await;
+            returning.kill9().unwrap();
+            returning.start().unwrap();
+            await_reason(&testbed.cluster.nodes[0], "NO_SPACE_TO_CATCH_UP").await;
+            disk.free();
+        }
+        let returning = &testbed.cluster.nodes[2];
+        for key in &keys {
+            await_local(returning, key).await;
+        }
+        await_healthy(&testbed).await;
+    }
 }

@@ -12,6 +12,7 @@ use crate::bft_types::messages::{Offer, OfferStatus};
 use crate::messages::tamperlock::{ChainRequest, ChainResponse};
 use crate::rpc::frame::{Request, Response, Route};
 use crate::rt;
+use crate::storage::chunks::install_chunk;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::log::SnapshotChunk;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
@@ -230,7 +231,7 @@ impl Download {
                 return Err("the sender is too slow".into());
             }
             cursor = chunk.next.clone();
-            store(StorageRequest::InstallChunk { install, number, chunk }).await?;
+            install_chunk(|request| io.link.request(request), install, number, chunk).await?;
             number += 1;
         }
         Ok(())

@@ -16,6 +16,7 @@ use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::stable::command::{LEVEL, MIN_LEVEL};
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::stable::log::NodeRecord;
+use mareedb_ipc::wire::stable::members::Obstacles;
 use mareedb_ipc::wire::{NodeId, RandomId, encode};
 use mareedb_planted::planted;
 use reachability::Reachability;
@@ -26,6 +27,8 @@ pub(super) struct Cluster {
     io: Arc<Io>,
     /// The connection state and the last reports of the other nodes.
     pub peers: Peers,
+    /// What keeps this node's replicas from taking part, as of the last ping.
+    pub obstacles: Obstacles,
     reachability: Reachability,
     name: String,
     addr: String,
@@ -60,6 +63,7 @@ impl Cluster {
         Cluster {
             io: io.clone(),
             peers: Peers::default(),
+            obstacles: Obstacles::default(),
             reachability: Reachability::new(config),
             name,
             addr: own_addr(config, config.cluster.consensus_port),
@@ -258,7 +262,18 @@ impl Cluster {
                 is_evacuating: self.io.is_evacuating(),
             },
             partitions_max: self.io.config.limits.partitions_max(),
+            obstacles: self.obstacles.clone(),
         })
+    }
+
+    /// Returns the online members that report obstacles, including this node.
+    pub(super) fn all_obstacles(&self, now: u64) -> Vec<(NodeId, Obstacles)> {
+        let reported = self.others().filter(|member| self.is_node_online(member.id, now)).filter_map(|member| {
+            let peer = self.peers.get(&self.io.rpc.addresses().get(member.id)?)?;
+            Some((member.id, &peer.report.as_ref()?.obstacles))
+        });
+        let all = self.my_id().map(|me| (me, &self.obstacles)).into_iter().chain(reported);
+        all.filter(|(_, it)| **it != Obstacles::default()).map(|(node, it)| (node, it.clone())).collect()
     }
 
     /// Updates the addresses of the discovered nodes.

@@ -6,7 +6,7 @@ mod peers;
 pub(super) mod tests;
 
 use super::admin::Requests;
-use super::announce::{Announcer, build_view, ping};
+use super::announce::{Announcer, build_view, obstacles, ping};
 use super::bft::BftMode;
 use super::cluster::Cluster;
 use super::events::{ChainEvent, Event};
@@ -362,6 +362,8 @@ impl Host {
 
     fn ping(&mut self) {
         let (groups, accepts_leadership) = (self.mode.raft().map(RaftMode::groups), self.accepts_leadership());
+        let copied = groups.filter(|_| self.node.stored.copy.is_pending());
+        self.node.cluster.obstacles = obstacles(&self.node.tamperlock, copied);
         ping(&self.node.io, &mut self.node.cluster, &self.node.health, groups, accepts_leadership);
     }
 

@@ -117,6 +117,8 @@ impl RaftMode {
     /// Starts and drops replicas as needed, and reloads the metadata.
     pub(super) fn maintain(&mut self, node: &mut Node, now: u64) {
         self.placement(node).start_replicas(now);
+        let read_at = self.metadata.read_at();
+        self.placement(node).record_verified_replicas(read_at);
         self.metadata.refresh(&node.io, &self.groups);
     }
 

@@ -96,6 +96,30 @@ impl PlacementHandler<'_> {
         }
     }
 
+    /// MEM-13: records which replicas of a copied data directory are verified. The verification is complete once that
+    /// covers all replicas in the current metadata. `read_at` is the index at which the metadata was read.
+    pub(super) fn record_verified_replicas(&mut self, read_at: Option<u64>) {
+        let (Some(me), true) = (self.cluster.my_id(), self.stored.copy.is_pending()) else {
+            return;
+        };
+        let meta = self.groups.get(META_GROUP).filter(|meta| !meta.abstains());
+        let needed = meta.map(|meta| self.stored.copy.metadata_needed(meta.log().last().map_or(0, |last| last.index)));
+        let is_current =
+            meta.zip(read_at).zip(needed).is_some_and(|((meta, at), end)| meta.unchanged().is_current(at, end));
+        let runs = |(group, record): (&GroupId, &PartitionRecord)| {
+            record.on(me).is_none_or(|own| self.groups.get(*group).is_some_and(|it| it.id() == own.id))
+        };
+        let is_complete = is_current
+            && self.groups.are_complete()
+            && !self.groups.are_starting()
+            && !self.groups.all().any(Replica::abstains)
+            && self.cluster.metadata().is_some_and(|metadata| metadata.partitions.iter().all(runs));
+        let verified = self.groups.all().filter(|replica| !replica.abstains()).map(Replica::id);
+        if let Some(record) = self.stored.copy.record(verified, is_complete) {
+            self.io.save_record(record);
+        }
+    }
+
     fn start_stored_replicas(&mut self, me: NodeId) {
         let first = InitialCluster::replica(FIRST_DATA_GROUP, me);
         // A replica without a log may still be cloned from its parent.
@@ -189,11 +213,15 @@ impl PlacementHandler<'_> {
             true => (etcd_rules(self.io, self.cluster), self.is_etcd_founder()),
             false => (Some(self.io.rules()), leads_parent),
         };
+        let abstains = self.stored.copy.is_unverified(replica);
         let (replies, clock, pacer) = (self.io.replies.clone(), self.io.clock.clone(), self.groups.pacer().clone());
         self.io.events.spawn_on(&shard.thread, async move {
             match start_replica(start).await {
                 Ok(started) => {
                     let replica = Replica::new(started, replies, clock, pacer, me, rules);
+                    if abstains {
+                        replica.abstain();
+                    }
                     if campaigns {
                         replica.thread().spawn(replica.clone().campaign_first());
                     }

@@ -234,8 +234,10 @@ impl ChainHandler<'_> {
                 self.io.rpc.send(addr, &frame);
             }
         }
+        self.quarantine_if_forked(&group, &status);
         if report.is_serving() {
             self.update_own_integrity(&group, &status, report.mismatch.as_ref());
+            self.discard_if_superseded(&group, &status, now);
             self.seal_if_due(&group, &status, now);
         }
         self.tamperlock.send_chain_view(&group, now);

@@ -186,6 +186,11 @@ impl TamperLock {
         &self.quarantined
     }
 
+    /// Returns the groups whose snapshot does not fit on this node's disk.
+    pub(super) fn lacking_space(&self) -> impl Iterator<Item = GroupId> {
+        self.chains.keys().copied().filter(|group| self.chain_status(*group).is_some_and(|status| status.lacks_space))
+    }
+
     /// Whether a replica of a data group is in quarantine.
     pub(super) fn has_data_in_quarantine(&self) -> bool {
         self.quarantined.last() >= Some(&FIRST_DATA_GROUP)

@@ -8,15 +8,17 @@ use crate::host::groups::Engine;
 use crate::host::log_retention::is_log_full;
 use crate::host::timer::Timer;
 use crate::replica::{AcceptPolicy, Replica, SnapshotSources};
+use crate::storage::chunks::SPACE_WAIT;
 use crate::tamperlock::snapshot_fetch::SnapshotFetch;
 use crate::tamperlock::{Group, healing};
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
-use mareedb_ipc::wire::stable::tamperlock::{IntegrityStatus, Quarantine};
+use mareedb_ipc::wire::stable::tamperlock::{IntegrityStatus, Quarantine, QuarantineCause};
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::tamperlock::Healing;
 use mareedb_ipc::wire::{GroupId, ReplicaId};
 use mareedb_ipc::world::wall_ms;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Maximum number of partitions that a node rebuilds concurrently. Each rebuild uses memory in storaged.
 const FETCHES_MAX: usize = 4;
@@ -24,6 +26,9 @@ const FETCHES_MAX: usize = 4;
 const PAUSE_MS: (u64, u64) = (1_000, 60_000);
 /// Number of failed fetches after which an operator is alerted. Retries continue.
 const FAILURES_MAX: u32 = 5;
+/// How long a discarded replica waits for the leader's next chunk before it fetches a snapshot itself. Its disk has
+/// room for only one transfer.
+const LEADER_WAIT: Duration = SPACE_WAIT.saturating_add(Duration::from_secs(5));
 
 #[derive(Default)]
 pub(super) struct Rebuild {
@@ -127,7 +132,9 @@ impl ChainHandler<'_> {
         let sources = healing::sources(&group.members, group.me, (integrity, quarantine), wall_ms());
         // TL-5: a snapshot from the leader also replaces the state. It stays allowed between fetches, because it is the
         // only option once the leader has purged entries that the local log is missing.
+        let is_catching_up = quarantine.cause == QuarantineCause::Discarded && quarantine.order.is_none();
         let snapshots = match quarantine.order.and_then(|order| order.from) {
+            _ if is_catching_up => SnapshotSources::All,
             _ if sources.is_err() => SnapshotSources::None,
             Some(source) => SnapshotSources::Only(group.route_to(source).to),
             None => SnapshotSources::AllExcept(suspect_replicas(group, &replica, quarantine)),
@@ -137,6 +144,9 @@ impl ChainHandler<'_> {
         let is_due = rebuild.retry.is_due(now);
         let attempt = rebuild.failures as usize;
         let sources = match sources {
+            _ if is_catching_up && replica.chunk_silence() < LEADER_WAIT => {
+                return Some(Healing::Waiting("the leader's snapshot has not arrived completely".into()));
+            }
             Ok(_) if !is_due => return Some(rebuild.waiting_status()),
             Ok(_) if !may_start => {
                 return Some(Healing::Waiting("other partitions are being rebuilt first".into()));
@@ -212,7 +222,7 @@ impl ChainHandler<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mareedb_ipc::wire::stable::tamperlock::{QuarantineCause, RebuildOrder};
+    use mareedb_ipc::wire::stable::tamperlock::RebuildOrder;
 
     #[test]
     fn repeated_failures_alert_an_operator_and_a_new_order_resets_them() {

@@ -1,10 +1,12 @@
-//! Proposes seals, and quarantines or confirms the local replica according to their results.
+//! Proposes seals, and changes the integrity status of the local replica: it quarantines, confirms or discards it.
 
 use super::handler::ChainHandler;
 use crate::host::events::{ChainEvent, Event};
 use crate::host::groups::{Engine, caught_up_joiners};
-use crate::tamperlock::Group;
+use crate::replica::Replica;
+use crate::tamperlock::compare::ballots;
 use crate::tamperlock::seals::{self, Due};
+use crate::tamperlock::{Group, discard};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::tamperlock::QuarantineCause;
 use mareedb_ipc::wire::storage::StorageRequest;
@@ -21,12 +23,48 @@ impl ChainHandler<'_> {
             None if status.integrity.is_unconfirmed && seal.is_some_and(is_confirmed) => IntegrityChange::Confirm,
             None => return,
         };
+        self.change_integrity(group, status, change);
+    }
+
+    /// TL-9: quarantines the replica if a leader has contradicted its committed entries.
+    pub(super) fn quarantine_if_forked(&mut self, group: &Group, status: &ChainStatus) {
+        if self.engine.replica(group.id).is_some_and(Replica::take_fork)
+            && !status.integrity.is_quarantined_as(&QuarantineCause::Forked)
+        {
+            self.change_integrity(group, status, IntegrityChange::Quarantine(QuarantineCause::Forked));
+        }
+    }
+
+    /// TL-10: discards the replica's state if its snapshot does not fit and a majority holds a newer one.
+    pub(super) fn discard_if_superseded(&mut self, group: &Group, status: &ChainStatus, now: u64) {
+        let Some(own) = status.chain.filter(|_| status.lacks_space && !group.id.is_meta()) else {
+            return;
+        };
+        let monitor = &self.tamperlock.chain_mut(group.id).monitor;
+        // The local membership is as outdated as the state, but a Byzantine node could report any.
+        let voters = match self.engine.validator() {
+            Some(_) => group.members.iter().filter(|it| it.is_voter).map(|it| it.node).collect(),
+            None => monitor.reported_voters().to_vec(),
+        };
+        let reports: Vec<_> = voters.into_iter().map(|node| monitor.report_of(node, now)).collect();
+        let size = own.head.size;
+        if discard::is_superseded(size, &reports, group.byzantine_max) {
+            self.change_integrity(group, status, IntegrityChange::Discard { size });
+        }
+    }
+
+    fn change_integrity(&mut self, group: &Group, status: &ChainStatus, change: IntegrityChange) {
         let chain = self.tamperlock.chain_mut(group.id);
         if std::mem::replace(&mut chain.is_changing_integrity, true) {
             return;
         }
         let (group, tree) = (group.clone(), status.tree);
         self.io.events.spawn(async move {
+            if let IntegrityChange::Discard { size } = change
+                && discard::is_disputed(&ballots(&group, size).await, group.me, group.byzantine_max)
+            {
+                return Event::Chain(group.id, ChainEvent::IntegrityChanged);
+            }
             let request = StorageRequest::ChangeIntegrity { group: group.id, tree, change };
             if let Err(reason) = group.storage(request).await {
                 tracing::warn!(group = %group.id, reason, "failed to save the integrity status of the local replica");

@@ -117,6 +117,7 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
         other_settings: settings.filter(|(_, own)| *own != partition_settings).collect(),
         waiting: sources.waiting.clone(),
         moved: sources.moved.clone(),
+        obstacles: Vec::new(),
         can_finalize: can_finalize(sources),
         level: sources.metadata.map_or(0, |metadata| metadata.cluster.level),
         licence: sources.metadata.map_or_else(String::new, |metadata| metadata.licence.clone()),

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::stable::hello::Reason;
 use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
+use mareedb_ipc::wire::stable::members::Obstacles;
 use mareedb_ipc::wire::stable::tamperlock::{
     Difference, Head, IntegrityStatus, OperatorOrder, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark,
     SignedHead,
@@ -104,6 +105,14 @@ fn chain_reports() {
         (QuarantineCause::Outvoted(in_chain), "01 00 03 04 0106"),
         (QuarantineCause::Outvoted(at_seal), "01 01 05 06 01"),
     ]);
+    // Release 0.4 reads the later causes as damage.
+    for (cause, text) in [
+        (QuarantineCause::Discarded, "its outdated data was discarded to make room for a snapshot"),
+        (QuarantineCause::Forked, "it has committed entries that the other replicas lack"),
+    ] {
+        assert_eq!(encode(&cause), encode(&(0_u8, text)));
+        assert_eq!(decode::<QuarantineCause>(&encode(&cause)).unwrap(), cause);
+    }
     let from = NodeId(2);
     assert_encodings(vec![(Healing::Waiting("w".into()), "01 0177"), (Healing::NeedsOperator("o".into()), "02 016f")]);
     let quarantine =
@@ -218,11 +227,15 @@ fn frames() {
         is_bft: false,
         placement: NodePlacement::default(),
         partitions_max: None,
+        obstacles: Obstacles::default(),
     };
     let placed =
         NodeReport { placement: NodePlacement { zone: Some("z".into()), is_evacuating: true }, ..report.clone() };
     assert_eq!(placed.encode(), [&report.encode()[..], &hex("01 017a 01")].concat());
     assert_eq!(NodeReport::decode(&placed.encode()).unwrap(), placed);
+    let obstacles = Obstacles { lacks_space: vec![GroupId(1)], abstains: vec![GroupId(2)], awaited: vec![NodeId(3)] };
+    let hindered = NodeReport { obstacles, ..report.clone() };
+    assert_eq!(hindered.encode(), [&report.encode()[..], &hex("00 00 0101 0102 0103")].concat());
     assert_encodings(vec![
         (Frame::Ping { run: 1, report: None }, "000100"),
         (Frame::Ping { run: 1, report: Some(LeaderReport { term: 2, lags: vec![(NodeId(3), 4)] }) }, "00010102010304"),

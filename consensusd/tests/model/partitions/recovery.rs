@@ -27,7 +27,7 @@ fn recover(model: &Model, logs: &[(u64, u64, bool)], lost: &[u64]) -> Result<Met
     let survivors: Vec<_> = (1..).map(NodeId).zip(logs).map(survivor).collect();
     let online = survivors.iter().map(|(node, own)| (*node, &own[..])).collect();
     let lost: Vec<_> = lost.iter().map(|node| format!("node{node}")).collect();
-    recovery::start(&model.metadata, &Reports::new(), &online, GROUP, &lost).map_err(|error| error.message)
+    recovery::start(&model.metadata, &Reports::new(), (&online, &[]), GROUP, &lost).map_err(|error| error.message)
 }
 
 #[test]

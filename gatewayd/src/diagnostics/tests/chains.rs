@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::service::tamperlock::tests::{healthy_chain, quarantine};
+use mareedb_ipc::wire::stable::members::Obstacles;
 use mareedb_ipc::wire::stable::tamperlock::{Difference, Quarantine, QuarantineCause, Rebuilt};
 use mareedb_ipc::wire::tamperlock::{Healing, Mismatch};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision};
@@ -178,4 +179,29 @@ fn rebuild_is_reported_for_a_day_without_affecting_the_verdict() {
          has a wrong checksum; the old files are under state/suspect-4 in its data directory";
     assert_eq!(notices(23 * 3_600_000), [expected]);
     assert!(notices(24 * 3_600_000).is_empty());
+}
+
+#[test]
+fn tl_9_no_rebuild_is_suggested_for_a_replica_with_writes_that_the_others_lack() {
+    let fixture = fixture_with(|chain| quarantine(chain, 3, QuarantineCause::Forked, needs_operator()));
+    let found = &fixture.diagnose().0.reasons[0];
+    assert_eq!(tamperlock_commands(found), ["status", "release node3"]);
+    assert!(found.message.contains("only copy of acknowledged writes") && !found.message.contains("rebuild"));
+    assert!(found.steps.iter().any(|step| step.command.starts_with("maree-db-server recover apply")));
+}
+
+#[test]
+fn a_discarded_replica_is_behind_and_raises_no_alarm() {
+    let waiting = Healing::Waiting("a snapshot is on its way".into());
+    let mut fixture = fixture_with(|chain| quarantine(chain, 3, QuarantineCause::Discarded, waiting));
+    fixture.view.members[2].lag_ms = Some(60_000);
+    let found = |fixture: &Fixture| {
+        let (diagnosis, _) = fixture.diagnose();
+        assert_eq!((diagnosis.verdict, diagnosis.failures_tolerated), (Verdict::Degraded, 0));
+        Vec::from_iter(diagnosis.reasons.into_iter().map(|it| it.message))
+    };
+    let message = "the replica on node3 is catching up: its outdated data was discarded to make room for a snapshot";
+    assert_eq!(found(&fixture), [message]);
+    fixture.view.obstacles = vec![(NodeId(3), Obstacles { lacks_space: vec![FIRST_DATA_GROUP], ..Default::default() })];
+    assert_eq!(found(&fixture), ["node3 cannot catch up in 1 group, because the snapshot does not fit on its disk"]);
 }

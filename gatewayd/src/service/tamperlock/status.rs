@@ -141,6 +141,8 @@ fn cause(cause: &QuarantineCause) -> values::QuarantineCause {
         QuarantineCause::Damaged(_) => values::QuarantineCause::Damaged,
         QuarantineCause::Outvoted(_) => values::QuarantineCause::Outvoted,
         QuarantineCause::Ordered => values::QuarantineCause::Ordered,
+        QuarantineCause::Discarded => values::QuarantineCause::Discarded,
+        QuarantineCause::Forked => values::QuarantineCause::Forked,
     }
 }
 
@@ -167,10 +169,7 @@ fn quarantine(view: &ClusterView, of: &Quarantine, healing: Option<&Healing>) ->
     v1::Quarantine {
         cause: cause(&of.cause).into(),
         cause_text: sanitize(&of.cause.to_string()),
-        difference: match of.cause {
-            QuarantineCause::Outvoted(at) => Some(difference(at)),
-            QuarantineCause::Damaged(_) | QuarantineCause::Ordered => None,
-        },
+        difference: of.cause.difference().map(difference),
         since_unix_ms: of.since_unix_ms,
         healing: healing.into(),
         healing_text,

@@ -81,6 +81,10 @@ impl KeyRange {
     }
 }
 
+/// The name of the record that storaged reports once it has found the data directory to be a copy (MEM-13). Its value
+/// is a `RandomId`, which differs for each copy.
+pub const COPY_RECORD: &str = "copy";
+
 /// A named, node-local record that storaged persists for consensusd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {

@@ -1,6 +1,7 @@
 //! Membership and other cluster-wide requests, which gateways forward to the coordinator. They have been sent between
 //! nodes since release 0.2.
 
+use crate::wire::{GroupId, NodeId};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -96,6 +97,17 @@ pub struct Announcement {
     pub addr: String,
     /// Whether the node was added as a learner, and has not been promoted.
     pub is_learner: bool,
+}
+
+/// What keeps a node's replicas from taking part in their groups. Nodes have reported it since release 0.5.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Obstacles {
+    /// The groups whose snapshot does not fit on the node's disk.
+    pub lacks_space: Vec<GroupId>,
+    /// The groups in which the node does not vote yet, because its files are a copy (MEM-13).
+    pub abstains: Vec<GroupId>,
+    /// The nodes that those replicas wait for.
+    pub awaited: Vec<NodeId>,
 }
 
 /// Describes the action without revealing secrets. The text is stored in audit events.

@@ -75,6 +75,7 @@ impl fmt::Display for Difference {
 
 /// The reason why a replica is in quarantine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "EncodedCause", into = "EncodedCause")]
 pub enum QuarantineCause {
     /// The replica's files are corrupt. The message names the file.
     Damaged(String),
@@ -82,6 +83,45 @@ pub enum QuarantineCause {
     Outvoted(Difference),
     /// An operator requested a rebuild.
     Ordered,
+    /// The replica's outdated state was deleted, because a snapshot did not fit beside it (TL-10).
+    Discarded,
+    /// The replica has committed entries that the others lack, because they were rolled back (TL-9).
+    Forked,
+}
+
+/// The causes that release 0.4 can decode. A later cause is encoded as damage with one of the fixed messages below.
+#[derive(Serialize, Deserialize)]
+enum EncodedCause {
+    Damaged(String),
+    Outvoted(Difference),
+    Ordered,
+}
+
+const DISCARDED: &str = "its outdated data was discarded to make room for a snapshot";
+const FORKED: &str = "it has committed entries that the other replicas lack";
+
+impl From<QuarantineCause> for EncodedCause {
+    fn from(cause: QuarantineCause) -> EncodedCause {
+        match cause {
+            QuarantineCause::Damaged(message) => EncodedCause::Damaged(message),
+            QuarantineCause::Outvoted(difference) => EncodedCause::Outvoted(difference),
+            QuarantineCause::Ordered => EncodedCause::Ordered,
+            QuarantineCause::Discarded => EncodedCause::Damaged(DISCARDED.into()),
+            QuarantineCause::Forked => EncodedCause::Damaged(FORKED.into()),
+        }
+    }
+}
+
+impl From<EncodedCause> for QuarantineCause {
+    fn from(cause: EncodedCause) -> QuarantineCause {
+        match cause {
+            EncodedCause::Damaged(message) if message == DISCARDED => QuarantineCause::Discarded,
+            EncodedCause::Damaged(message) if message == FORKED => QuarantineCause::Forked,
+            EncodedCause::Damaged(message) => QuarantineCause::Damaged(message),
+            EncodedCause::Outvoted(difference) => QuarantineCause::Outvoted(difference),
+            EncodedCause::Ordered => QuarantineCause::Ordered,
+        }
+    }
 }
 
 impl QuarantineCause {
@@ -89,7 +129,7 @@ impl QuarantineCause {
     pub fn difference(&self) -> Option<Difference> {
         match self {
             QuarantineCause::Outvoted(difference) => Some(*difference),
-            QuarantineCause::Damaged(_) | QuarantineCause::Ordered => None,
+            _ => None,
         }
     }
 }
@@ -100,6 +140,8 @@ impl fmt::Display for QuarantineCause {
             QuarantineCause::Damaged(message) => write!(f, "its files are damaged: {message}"),
             QuarantineCause::Outvoted(at) => write!(f, "it differs from the majority {at}"),
             QuarantineCause::Ordered => write!(f, "an operator requested a rebuild"),
+            QuarantineCause::Discarded => f.write_str(DISCARDED),
+            QuarantineCause::Forked => f.write_str(FORKED),
         }
     }
 }
@@ -154,6 +196,13 @@ pub struct IntegrityStatus {
     pub quarantine: Option<Quarantine>,
     /// The most recent rebuild, if any.
     pub rebuilt: Option<Rebuilt>,
+}
+
+impl IntegrityStatus {
+    /// Whether the replica is in quarantine for `cause`.
+    pub fn is_quarantined_as(&self, cause: &QuarantineCause) -> bool {
+        self.quarantine.as_ref().is_some_and(|quarantine| quarantine.cause == *cause)
+    }
 }
 
 /// An operator's instruction to a replica.

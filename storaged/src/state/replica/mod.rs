@@ -5,6 +5,7 @@ pub(super) mod integrity;
 mod read;
 mod received_snapshot;
 mod seals;
+mod shortage;
 #[cfg(any(feature = "faults", feature = "simulation"))]
 pub(super) mod tampering;
 
@@ -38,6 +39,7 @@ use mareedb_ipc::wire::{GroupId, LogPosition, ReplicaId, Revision};
 use mareedb_ipc::world::now;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use seals::Seals;
+use shortage::Shortage;
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -73,6 +75,7 @@ pub(super) struct Replica {
     /// The chain's leaves, consistent with `state`. Lock order: `state` first.
     leaves: Mutex<Leaves>,
     seals: Mutex<Seals>,
+    shortage: Mutex<Option<Shortage>>,
     persisted: Mutex<SnapshotMeta>,
     /// Bytes written since the replica was opened. This and `flushed` are monotonic, so that flushes can overlap.
     written: AtomicU64,
@@ -155,6 +158,7 @@ impl Replica {
             integrity: SharedIntegrity::new(listed.integrity.clone(), chain_size),
             leaves: Mutex::new(leaves),
             seals: Mutex::default(),
+            shortage: Mutex::default(),
             cleanup: Mutex::new(cleanup),
             tree,
             floor,

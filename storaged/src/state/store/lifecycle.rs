@@ -1,5 +1,6 @@
 //! Creates and drops replicas. Each replica has a manifest entry and a tree directory.
 
+use super::snapshot::discard::is_discarded;
 use super::snapshot::rebuild::preserve_suspect;
 use super::{Store, tree_dir};
 use crate::state::error::StoreError;
@@ -100,7 +101,8 @@ impl Store {
         let dropped = std::mem::take(&mut *self.0.dropped.lock());
         drop(manifest);
         for Dropped { replica, .. } in dropped {
-            let is_kept = replica.integrity.is_quarantined() && preserve_suspect(self.dir(), replica.tree_number);
+            let is_suspect = replica.integrity.is_quarantined() && !is_discarded(&replica);
+            let is_kept = is_suspect && preserve_suspect(self.dir(), replica.tree_number);
             let listed = tree_dir(self.dir(), replica.tree_number);
             if replica.tree().dir() != listed {
                 replica.abandon();

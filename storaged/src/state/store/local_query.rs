@@ -3,6 +3,7 @@
 
 use super::Store;
 use super::lease_queries::{ITEM_OVERHEAD_BYTES, ending_leases, lease, lease_items, lease_keys, leases, shared_lease};
+use super::snapshot::discard::is_discarded;
 use crate::state::apply::dedup;
 use crate::state::error::StoreError;
 use crate::state::keys::bound_bytes_max;
@@ -55,6 +56,12 @@ impl Store {
         }
         let response = self.query_replica(&replica, local_query, RESPONSE_BYTES_MAX.min(message_bytes / 2));
         self.record_damage(self.quarantine_on_damage(&replica, response)).unwrap_or_else(|error| match error {
+            // The history was correct, so a watch may resume where it is once the snapshot has arrived.
+            StoreError::Quarantined(cause)
+                if matches!(local_query.kind, LocalQueryKind::Changes(_)) && is_discarded(&replica) =>
+            {
+                Err(ReadError::Storage(cause).into())
+            }
             StoreError::Quarantined(cause) => Err(LocalQueryError::Quarantined(cause)),
             error => Err(ReadError::Storage(error.to_string()).into()),
         })

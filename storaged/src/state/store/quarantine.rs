@@ -17,8 +17,12 @@ use std::sync::atomic::Ordering;
 /// Maximum length of a damage description, which is sent to all nodes every second.
 const DAMAGE_BYTES_MAX: usize = 512;
 
-/// Quarantines a replica. If it is already in quarantine, the original cause is kept.
+/// Quarantines a replica. If it is already in quarantine, the original cause is kept, unless the new one is a fork.
 pub(super) fn quarantine(group: GroupId, integrity: &mut IntegrityStatus, cause: QuarantineCause) {
+    if cause == QuarantineCause::Forked {
+        // TL-9: the other causes lead to a rebuild, and an order for one was given without knowing of the fork.
+        integrity.quarantine.take_if(|it| !matches!(it.cause, QuarantineCause::Forked | QuarantineCause::Discarded));
+    }
     integrity.quarantine.get_or_insert_with(|| {
         tracing::error!(%group, "this node's replica goes into quarantine: {cause}");
         Quarantine { cause, since_unix_ms: wall_ms(), order: None }
@@ -86,7 +90,8 @@ impl Store {
                 VERSION.clone_into(&mut integrity.version);
             });
         }
-        Ok(ChainStatus { tree: replica.tree_number, chain, is_sealing, integrity: replica.integrity.get() })
+        let (lacks_space, integrity) = (replica.lacks_space(), replica.integrity.get());
+        Ok(ChainStatus { tree: replica.tree_number, chain, is_sealing, lacks_space, integrity })
     }
 
     /// Executes a query on a replica's chain.
@@ -118,6 +123,9 @@ impl Store {
         if replica.tree_number != tree {
             return reject("the replica has just been replaced; check its status before retrying");
         }
+        if let IntegrityChange::Discard { size } = change {
+            return self.discard(&replica, size);
+        }
         let has_chain = replica.chain_state().0.is_some();
         if change == IntegrityChange::Order(OperatorOrder::Release) {
             if !has_chain {
@@ -125,12 +133,14 @@ impl Store {
             }
             // Accept the files as they are, so that the undamaged data can be read.
             replica.tree().accept_files();
+            replica.clear_shortage();
         } else if !has_chain && !replica.integrity.is_quarantined() {
             return reject("the replica has no chain");
         }
         replica.integrity.change(|integrity| match change {
             IntegrityChange::Quarantine(cause) => quarantine(group, integrity, cause),
             IntegrityChange::Confirm => integrity.is_unconfirmed = false,
+            IntegrityChange::Discard { .. } => {}
             IntegrityChange::Order(OperatorOrder::Rebuild(order)) => {
                 quarantine(group, integrity, QuarantineCause::Ordered);
                 if let Some(quarantine) = &mut integrity.quarantine {

@@ -59,7 +59,8 @@ impl Store {
     pub fn inspect(&self, group: GroupId) -> Option<ChainStatus> {
         let replica = self.replica(group).ok()?;
         let (chain, is_sealing) = replica.chain_state();
-        Some(ChainStatus { tree: replica.tree_number, chain, is_sealing, integrity: replica.integrity.get() })
+        let (lacks_space, integrity) = (replica.lacks_space(), replica.integrity.get());
+        Some(ChainStatus { tree: replica.tree_number, chain, is_sealing, lacks_space, integrity })
     }
 
     /// Returns the live files of a replica's tree, in order.

@@ -116,7 +116,9 @@ impl Takeovers {
         if online.len() == 1 && cluster.bootstrap().and_then(Bootstrap::recovered_from).is_some() {
             return Err(precondition_failed("this node is again the only survivor", OFFLINE_RECOVERY));
         }
-        let (node, survivor) = recovery::choose(metadata, &online, META_GROUP, lost)?;
+        let obstacles = cluster.all_obstacles(now).into_iter();
+        let abstaining: Vec<_> = obstacles.filter(|(_, it)| it.abstains.contains(&META_GROUP)).map(|it| it.0).collect();
+        let (node, survivor) = recovery::choose(metadata, (&online, &abstaining), META_GROUP, lost)?;
         if Some(node) != cluster.my_id() {
             let info = &metadata.nodes[&node].info;
             return Err(precondition_failed(

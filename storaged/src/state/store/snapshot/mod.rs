@@ -7,6 +7,8 @@
 //! chain are verified against the state record.
 
 mod cursors;
+pub(super) mod discard;
+mod fork;
 pub(super) mod rebuild;
 mod received;
 mod sealed;
@@ -310,13 +312,24 @@ impl Store {
         purpose: Purpose,
         seal: Option<SealCheck>,
     ) -> Result<(), StoreError> {
-        let range = self.replica(group)?.range.clone();
+        let replica = self.replica(group)?;
+        let range = replica.range.clone();
         if self.0.incoming.lock().contains_key(&install) {
             return Ok(());
         }
-        self.drop_incoming(|_, received| (received.group, received.purpose) == (group, purpose));
-        let number = self.allocate_tree_number()?;
-        let tree = Tree::create(&tree_dir(&self.0.options.dir, number), self.0.cache.clone())?;
+        // The disk of a discarded replica has room for only one snapshot.
+        let is_tight = discard::is_discarded(&replica);
+        self.drop_incoming(|_, it| it.group == group && (it.purpose == purpose || is_tight && !it.complete));
+        let created = self.allocate_tree_number().and_then(|number| {
+            Ok((number, Tree::create(&tree_dir(&self.0.options.dir, number), self.0.cache.clone())?))
+        });
+        let (number, tree) = match created {
+            Ok(created) => created,
+            Err(error) => {
+                self.record_space(group, 0, Some(&error));
+                return Err(error);
+            }
+        };
         let incoming = IncomingSnapshot {
             group,
             purpose,
@@ -341,12 +354,17 @@ impl Store {
     ///
     /// # Errors
     /// Returns an error if the transfer was not started, a chunk was skipped, the chunk is invalid, or disk I/O fails.
-    /// The chunk may then be resent. The last chunk also fails if the snapshot does not match its state record. A
-    /// snapshot from a newer version makes the process exit.
+    /// The chunk may then be resent. The last chunk also fails if the snapshot does not match its state record, or
+    /// lacks entries that the replica has applied (TL-9). A snapshot from a newer version makes the process exit.
     pub fn install_chunk(&self, install: RandomId, number: u64, chunk: &SnapshotChunk) -> Result<(), StoreError> {
         let incoming = self.0.incoming.lock().get(&install).cloned().ok_or_else(|| not_started(install))?;
         let mut incoming = incoming.lock();
-        match incoming.add_chunk(number, chunk) {
+        let result = incoming.add_chunk(number, chunk);
+        let bytes = if incoming.complete && result.is_ok() { u64::MAX } else { incoming.bytes };
+        self.record_space(incoming.group, bytes, result.as_ref().err());
+        match result {
+            // In BFT mode a quorum has signed the snapshot, and its sender must not be able to cause a quarantine.
+            Ok(()) if incoming.complete && incoming.seal.is_none() => self.check_not_forked(&incoming),
             // The sender may be Byzantine, so its claim must not stop this process.
             Err(StoreError::Newer(message)) if incoming.seal.is_some() => Err(invalid_snapshot(&message)),
             newer @ Err(StoreError::Newer(_)) => self.record_damage(newer),

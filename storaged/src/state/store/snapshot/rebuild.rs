@@ -6,7 +6,7 @@ use crate::state::error::StoreError;
 use crate::state::replica::Replica;
 use crate::state::store::{Store, tree_dir};
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
-use mareedb_ipc::wire::stable::tamperlock::{Head, IntegrityStatus, Rebuilt};
+use mareedb_ipc::wire::stable::tamperlock::{Head, IntegrityStatus, QuarantineCause, Rebuilt};
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
 use mareedb_ipc::world::wall_ms;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,10 @@ pub(super) fn integrity_after_install(old: &Replica, has_chain: bool, from: Opti
     let named = order.and_then(|order| order.from);
     integrity.is_unconfirmed = has_chain && (named.is_none() || from != named);
     integrity.seal = None;
-    if let Some(quarantine) = integrity.quarantine.take() {
+    // A discarded replica was only behind, and has no files to preserve.
+    if let Some(quarantine) = integrity.quarantine.take()
+        && (quarantine.cause != QuarantineCause::Discarded || order.is_some())
+    {
         integrity.rebuilt = Some(Rebuilt { quarantine, unix_ms: wall_ms(), from, suspect: old.tree_number });
     }
     integrity

@@ -1,0 +1,54 @@
+//! Tests that a snapshot does not replace committed entries that it lacks (TL-9).
+
+use super::chain::log;
+use super::*;
+use mareedb_ipc::wire::stable::command::Cause;
+use mareedb_ipc::wire::stable::tamperlock::{OperatorOrder, QuarantineCause, RebuildOrder};
+use mareedb_ipc::wire::tamperlock::IntegrityChange;
+
+/// Creates a store with `end` entries. Each of `leaders` is the index at which a term starts, the term and its node.
+fn store_led_by(dir: &Path, leaders: &[(u64, u64, u64)], end: u64) -> Store {
+    let mut entries = log(0..end);
+    for &(start, term, node) in [(5, 1, 1)].iter().chain(leaders) {
+        let lead = Command::Lead { node: NodeId(node), cause: Cause::HandOver(NodeId(9)), rules: Rules::default() };
+        let at = usize::try_from(start).unwrap();
+        entries[at].body = EntryBody::Blank;
+        entries[at + 1] = entry(start + 1, start + 2, &lead);
+        let txn = Txn { success: vec![put(b"leader", &node.to_be_bytes())], ..Txn::default() };
+        entries[at + 2] = entry(start + 2, start + 3, &write(start + 2, start + 2, None, txn));
+        entries[at..].iter_mut().for_each(|entry| entry.position.term = term);
+    }
+    let store = store(dir);
+    store.apply(GROUP, &entries, u64::MAX).unwrap();
+    store
+}
+
+fn receive(from: &Store, to: &Store) -> Result<(), StoreError> {
+    let ((snapshot, _), install) = (from.open_snapshot(GROUP)?, RandomId::generate());
+    to.begin_install(GROUP, install)?;
+    to.install_chunk(install, 0, &from.read_snapshot(snapshot, &[], u32::MAX)?)
+}
+
+#[test]
+fn tl_9_a_snapshot_from_another_branch_of_the_log_is_rejected() {
+    for (own, other, is_forked) in [
+        (&[][..], &[(40, 2, 2)][..], false),
+        (&[(20, 2, 2)], &[(20, 2, 2), (50, 3, 3)], false),
+        (&[], &[(30, 2, 2)], true),
+        (&[(30, 2, 2)], &[], true),
+        (&[(30, 2, 2)], &[(30, 3, 3)], true),
+        // The others have forgotten their votes, and elected another leader in the same term.
+        (&[(30, 2, 2)], &[(30, 2, 3)], true),
+    ] {
+        let (source_dir, dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let (source, store) = (store_led_by(source_dir.path(), other, 80), store_led_by(dir.path(), own, 40));
+        let order = IntegrityChange::Order(OperatorOrder::Rebuild(RebuildOrder { from: None }));
+        store.change_integrity(GROUP, 0, order.clone()).unwrap();
+        assert_eq!(receive(&source, &store).is_err(), is_forked, "TL-9: {own:?} and {other:?}");
+        let integrity = store.chain_status(GROUP, None).unwrap().integrity;
+        assert_eq!(integrity.is_quarantined_as(&QuarantineCause::Forked), is_forked);
+        assert_eq!(receive(&source, &store).is_err(), is_forked, "the order predates the discovery of the fork");
+        store.change_integrity(GROUP, 0, order).unwrap();
+        receive(&source, &store).unwrap();
+    }
+}

@@ -2,6 +2,7 @@
 
 use super::chain::log;
 use super::*;
+use crate::io::injected::FreeBytes;
 use mareedb_ipc::wire::stable::command::Cause;
 use mareedb_ipc::wire::stable::tamperlock::{OperatorOrder, QuarantineCause, RebuildOrder};
 use mareedb_ipc::wire::tamperlock::IntegrityChange;
@@ -51,4 +52,17 @@ fn tl_9_a_snapshot_from_another_branch_of_the_log_is_rejected() {
         store.change_integrity(GROUP, 0, order).unwrap();
         receive(&source, &store).unwrap();
     }
+}
+
+#[test]
+fn tl_9_a_full_disk_does_not_hide_a_fork() {
+    let (source_dir, dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let (source, store) = (store_led_by(source_dir.path(), &[(30, 2, 2)], 80), store_led_by(dir.path(), &[], 40));
+    let ((snapshot, _), install) = (source.open_snapshot(GROUP).unwrap(), RandomId::generate());
+    let chunk = source.read_snapshot(snapshot, &[], u32::MAX).unwrap();
+    store.begin_install(GROUP, install).unwrap();
+    let _full = FreeBytes::set(2 << 20);
+    assert!(store.install_chunk(install, 0, &chunk).is_err());
+    let status = store.chain_status(GROUP, None).unwrap();
+    assert!(status.integrity.is_quarantined_as(&QuarantineCause::Forked) && !status.lacks_space);
 }

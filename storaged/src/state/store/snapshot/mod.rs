@@ -360,11 +360,15 @@ impl Store {
         let incoming = self.0.incoming.lock().get(&install).cloned().ok_or_else(|| not_started(install))?;
         let mut incoming = incoming.lock();
         let result = incoming.add_chunk(number, chunk);
+        // A full disk must not hide a fork, because the replica would then be discarded to make room.
+        let is_valid = result.as_ref().err().is_none_or(StoreError::is_disk_full);
+        // In BFT mode a quorum has signed the snapshot, and its sender must not be able to cause a quarantine.
+        if is_valid && incoming.complete && incoming.seal.is_none() {
+            self.check_not_forked(&incoming)?;
+        }
         let bytes = if incoming.complete && result.is_ok() { u64::MAX } else { incoming.bytes };
         self.record_space(incoming.group, bytes, result.as_ref().err());
         match result {
-            // In BFT mode a quorum has signed the snapshot, and its sender must not be able to cause a quarantine.
-            Ok(()) if incoming.complete && incoming.seal.is_none() => self.check_not_forked(&incoming),
             // The sender may be Byzantine, so its claim must not stop this process.
             Err(StoreError::Newer(message)) if incoming.seal.is_some() => Err(invalid_snapshot(&message)),
             newer @ Err(StoreError::Newer(_)) => self.record_damage(newer),

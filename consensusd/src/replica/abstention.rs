@@ -33,8 +33,8 @@ pub(super) enum Abstention {
 type Responses = BTreeMap<ReplicaId, VoteResponse>;
 
 /// Returns the voter that leads the highest term, if it has responded.
-fn leader(responses: &Responses, own_term: u64) -> Option<(&ReplicaId, &VoteResponse)> {
-    let highest = responses.values().map(|it| it.vote.term).fold(own_term, u64::max);
+fn leader(responses: &Responses, known_term: u64) -> Option<(&ReplicaId, &VoteResponse)> {
+    let highest = responses.values().map(|it| it.vote.term).fold(known_term, u64::max);
     responses.iter().find(|(id, it)| it.vote.term == highest && it.vote.committed && it.vote.voted_for == Some(**id))
 }
 
@@ -121,8 +121,10 @@ impl Replica {
         responses.retain(|id, _| voters.contains(id));
         let unheard = others.iter().filter(|(id, _)| !responses.contains_key(id));
         let unheard: Vec<NodeId> = unheard.map(|(_, location)| location.node).collect();
-        let own_term = self.raft().leadership().term;
-        let best = match leader(responses, own_term) {
+        let leadership = self.raft().leadership();
+        // The append may have come from a later leader, whose term Raft reports only once the vote is durable.
+        let (own_term, (_, latest_term)) = (leadership.term, self.latest_leader(&leadership));
+        let best = match leader(responses, latest_term) {
             // LIVE-5: a leader sends appends only while a majority answers it, which this replica has not done yet.
             Some(leader) if self.has_had_append() => Some(leader),
             _ if unheard.is_empty() && !voters.is_empty() => responses.iter().max_by_key(|(_, it)| it.last),

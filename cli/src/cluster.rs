@@ -242,6 +242,12 @@ fn raft_lines(status: &v1::ClusterStatusResponse) -> String {
         Ok(Verdict::Degraded) if status.reasons.iter().any(|reason| reason.code == "RESTORING") => {
             out.push_str("Cluster not operational until the restore is complete.\n");
         }
+        Ok(Verdict::Degraded) if status.reasons.iter().any(|reason| reason.code == "GROUP_STALLED") => {
+            out.push_str(&format!(
+                "Cluster not fully operational: writes wait. Quorum: {}/{}.\n",
+                status.quorum, voters
+            ));
+        }
         Ok(Verdict::Healthy | Verdict::Degraded) => {
             out.push_str(&format!("Cluster operational. Quorum: {}/{}.\n", status.quorum, voters));
         }
@@ -485,6 +491,10 @@ mod tests {
         assert!(text.contains("node3 192.168.1.12:7001 follower down\n"), "{text}");
         assert!(text.contains("MEMBER_DOWN: node3 is down\n"), "{text}");
         assert!(text.ends_with("Can still lose: 0 nodes.\n"), "{text}");
+
+        let mut stalled = status.clone();
+        stalled.reasons[0].code = "GROUP_STALLED".into();
+        assert!(render(&stalled).contains("Cluster not fully operational: writes wait."));
 
         status.reasons[0].steps = vec![
             v1::Step {

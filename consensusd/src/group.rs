@@ -3,8 +3,9 @@
 
 use crate::gateway_replies::Call;
 use bytes::Bytes;
-use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::gateway::Deadline;
+use mareedb_ipc::wire::stable::stage::Stage;
+use mareedb_ipc::wire::{GroupId, NodeId};
 use std::time::Instant;
 
 /// The number of entries above which a log is purged. storaged's index uses about 150 bytes per entry.
@@ -34,6 +35,24 @@ pub struct Proposal {
     pub arrived: Instant,
 }
 
+/// Work that waits at one stage of a group.
+#[derive(Clone, Copy, Debug)]
+pub struct Backlog {
+    /// The group.
+    pub group: GroupId,
+    /// What the work waits for.
+    pub stage: Stage,
+    /// A number that changes whenever work completes at this stage.
+    pub done: u64,
+}
+
+impl Backlog {
+    /// Returns the backlog of a stage that has completed the log up to the index `done`, if that is before `wanted`.
+    pub fn in_log(group: GroupId, stage: Stage, done: Option<u64>, wanted: Option<u64>) -> Option<Backlog> {
+        (done < wanted).then(|| Backlog { group, stage, done: done.map_or(0, |index| index + 1) })
+    }
+}
+
 /// The local replica of a group, independent of the consensus engine.
 pub trait Group {
     /// Proposes the commands received in one wake-up. Each call gets exactly one reply on the client channel.
@@ -44,6 +63,9 @@ pub trait Group {
 
     /// Returns the nodes that hold a replica.
     fn members(&self) -> Vec<GroupMember>;
+
+    /// Returns the work that is waiting to be committed or applied.
+    fn backlogs(&self) -> Vec<Backlog>;
 
     /// Requests that storaged apply the entries known to be committed. This is needed after storaged has restarted or
     /// has skipped entries during a quarantine.

@@ -1,8 +1,9 @@
 //! Lookups in the cluster state that consensusd reports.
 
 use crate::text::sanitize;
+use mareedb_ipc::wire::stable::stage::Stage;
 use mareedb_ipc::wire::tamperlock::ChainView;
-use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
+use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView, Stall};
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId};
 
 /// Returns a node's name, falling back to its id if it has left the cluster.
@@ -58,6 +59,37 @@ pub(crate) fn lacks_majority(view: &ClusterView, group: &GroupView) -> bool {
 /// Returns whether a group is a partition with a metadata record that [cannot elect](cannot_elect) a leader.
 pub(crate) fn has_lost_majority(view: &ClusterView, group: &GroupView) -> bool {
     group.partition.is_some() && cannot_elect(view, group)
+}
+
+/// Returns whether a node's work for a group has stopped advancing at a stage.
+pub(crate) fn has_stall(view: &ClusterView, node: NodeId, group: GroupId, stage: Stage) -> bool {
+    view.stalls.contains(&Stall { node, group, stage })
+}
+
+/// HEALTH-1: returns the stage at which the writes to a group wait, whichever node receives them.
+pub(crate) fn stalled_at(view: &ClusterView, group: &GroupView) -> Option<Stage> {
+    let waits = |node: Option<NodeId>, group, stage| node.is_some_and(|node| has_stall(view, node, group, stage));
+    let takes_tickets = view.partitions().len() > 1 && !group.id.is_meta() && !group.id.is_etcd();
+    [Stage::Apply, Stage::Commit, Stage::Ticket].into_iter().find(|&stage| match (stage, view.bft.is_some()) {
+        (Stage::Ticket, _) => takes_tickets && waits(group.leader, META_GROUP, stage),
+        (_, false) => waits(group.leader, group.id, stage),
+        // Each validator applies the writes of its own clients, and none believes another that blocks are not decided.
+        (Stage::Apply, true) => view.members.iter().all(|it| !it.online || waits(Some(it.id), group.id, stage)),
+        (Stage::Commit, true) => waits(view.me.id, group.id, stage),
+    })
+}
+
+/// Returns a group whose committed writes are not applied, if that makes this node unfit for requests. PART-9: a
+/// partition that is stuck on all nodes alike does not, as long as others are served.
+pub(crate) fn unapplied_group(view: &ClusterView) -> Option<GroupId> {
+    let me = view.me.id.filter(|_| !view.stalls.is_empty())?;
+    let is_stuck = |group: &GroupView| stalled_at(view, group) == Some(Stage::Apply);
+    let serves_others = view.partitions().len() > 1 && !view.partitions().iter().all(is_stuck);
+    let matters = |group: &&GroupView| match is_stuck(group) {
+        true => group.id.is_meta() || !serves_others,
+        false => group.is_local() && has_stall(view, me, group.id, Stage::Apply),
+    };
+    view.groups.iter().find(matters).map(|group| group.id)
 }
 
 /// Returns whether a quarantine on this node affects a group. PART-9: after a split, that of another partition does

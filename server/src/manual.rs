@@ -35,6 +35,7 @@ pub const PAGES: Manual = pages![
     "runbooks/lost-partition.md",
     "runbooks/no-leader.md",
     "runbooks/requests-fail.md",
+    "runbooks/stalled.md",
     "runbooks/validator.md",
 ];
 

@@ -11,6 +11,7 @@ use super::tamperlock::TamperLock;
 use super::timer::{Schedule, Timer};
 use super::view::{Sources, lags, view};
 use crate::bootstrap::{Bootstrap, recovered_without};
+use crate::messages::node_report::NodeReport;
 use crate::partitions::leaders::Leaders;
 use crate::raft::State;
 use crate::rpc::frame::{Frame, LeaderReport};
@@ -158,7 +159,8 @@ pub(super) fn ping(io: &Io, cluster: &mut Cluster, health: &Health, groups: Opti
     }
     let ping = Frame::Ping { run: io.run, report };
     let limits = Frame::Limits { leadership: accepts_leadership, command_bytes: io.rpc.command_limit().own() as u64 };
-    let report = cluster.report().map(|report| Frame::Report(report.encode()));
+    let progress = Some(health.progress.report());
+    let report = cluster.report().map(|report| Frame::Report(NodeReport { progress, ..report }.encode()));
     for addr in cluster.member_addrs() {
         if let Some(report) = &report {
             io.rpc.send(&addr, report);
@@ -237,6 +239,9 @@ pub(super) fn build_view(
         clock_ahead: health.clocks.is_ahead(),
         now,
     });
+    view.stalls = health.progress.stalls(io, cluster, now);
+    // LIVE-24: the leader that is missing here may well serve the clients of a node that reaches more members.
+    view.ready &= !health.progress.is_cut_off() || view.groups.iter().all(|group| group.leader.is_some());
     cluster.record_leader(&view, now);
     match mode {
         Mode::Raft(raft) => raft.complete_view(&mut view, now),

@@ -313,13 +313,7 @@ impl Groups {
 
     /// Returns the nodes that vote in all groups without a partition record.
     pub(super) fn voters(&self) -> BTreeSet<NodeId> {
-        let voters = |replica: &Replica| -> BTreeSet<NodeId> {
-            let members = replica.raft().members();
-            let voters = members.voters();
-            let locations = members.all().filter(|(id, _)| voters.contains(id));
-            locations.map(|(_, location)| location.node).collect()
-        };
-        let all = self.common().map(voters);
+        let all = self.common().map(voting_nodes);
         all.reduce(|all, more| &all & &more).unwrap_or_default()
     }
 
@@ -332,6 +326,13 @@ impl Groups {
         let current: BTreeSet<NodeId> = nodes.map(|location| location.node).collect();
         voters::desired(&current, me, metadata, observed)
     }
+}
+
+/// Returns the nodes that vote in a replica's group.
+pub(super) fn voting_nodes(replica: &Replica) -> BTreeSet<NodeId> {
+    let members = replica.raft().members();
+    let voters = members.voters();
+    members.all().filter(|(id, _)| voters.contains(id)).map(|(_, location)| location.node).collect()
 }
 
 #[derive(Default)]

@@ -1,7 +1,8 @@
 //! The report that each node sends to its peers about itself. Added in release 0.2.
 
 use bytes::Bytes;
-use mareedb_ipc::wire::{NodeId, WireError, decode_first, encode};
+use mareedb_ipc::wire::stable::stage::Stage;
+use mareedb_ipc::wire::{GroupId, NodeId, WireError, decode_first, encode};
 use serde::{Deserialize, Serialize};
 
 /// A node's report, sent with each ping. Newer versions may append fields, which older versions ignore.
@@ -23,9 +24,12 @@ pub struct NodeReport {
     pub is_draining: bool,
     /// Whether the node runs in BFT mode.
     pub is_bft: bool,
-    /// The node's wishes for placement. If it has none, the report ends before this field.
+    /// The node's wishes for placement. If it has none, the report may end before this field.
     #[serde(skip)]
     pub placement: NodePlacement,
+    /// How the node's work advances. A report of release 0.4 ends before this field.
+    #[serde(skip)]
+    pub progress: Option<NodeProgress>,
 }
 
 /// The part of a report that was added in release 0.4.
@@ -37,10 +41,41 @@ pub struct NodePlacement {
     pub is_evacuating: bool,
 }
 
+/// The part of a report with which nodes compare their progress (ADR 79).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeProgress {
+    /// The work that is waiting, or has recently waited, for a noticeable time.
+    pub waits: Vec<Wait>,
+    /// The members from which frames arrive.
+    pub heard: Vec<NodeId>,
+    /// Those of them that have also heard the sender for some seconds.
+    pub reached: Vec<NodeId>,
+    /// Whether the sender has recently yielded leadership, and should get it back only if it is needed.
+    pub is_on_probation: bool,
+}
+
+/// The time for which a node has completed none of its work at one stage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wait {
+    /// The group.
+    pub group: GroupId,
+    /// What the work waits for.
+    pub stage: Stage,
+    /// The duration of the current wait, or 0 if there is none.
+    pub ms: u64,
+    /// The longer of that and a fading record of earlier waits.
+    pub recent_ms: u64,
+}
+
 impl NodeReport {
     /// Encodes the report for a frame.
     pub fn encode(&self) -> Bytes {
-        if self.placement == NodePlacement::default() { encode(self) } else { encode(&(self, &self.placement)) }.into()
+        match &self.progress {
+            Some(progress) => encode(&(self, &self.placement, progress)),
+            None if self.placement == NodePlacement::default() => encode(self),
+            None => encode(&(self, &self.placement)),
+        }
+        .into()
     }
 
     /// Decodes a report, ignoring fields added by newer versions.
@@ -49,7 +84,8 @@ impl NodeReport {
     /// Returns an error if the bytes are not a valid report.
     pub fn decode(bytes: &[u8]) -> Result<NodeReport, WireError> {
         let (report, rest): (NodeReport, _) = decode_first(bytes)?;
-        let placement = if rest.is_empty() { NodePlacement::default() } else { decode_first(rest)?.0 };
-        Ok(NodeReport { placement, ..report })
+        let (placement, rest) = if rest.is_empty() { (NodePlacement::default(), rest) } else { decode_first(rest)? };
+        let progress = if rest.is_empty() { None } else { Some(decode_first(rest)?.0) };
+        Ok(NodeReport { placement, progress, ..report })
     }
 }

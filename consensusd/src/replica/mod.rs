@@ -17,7 +17,7 @@ pub mod write_trace;
 
 use crate::clock::Clock;
 use crate::gateway_replies::{Call, GatewayReplies};
-use crate::group::{Group, GroupMember, Proposal};
+use crate::group::{Backlog, Group, GroupMember, Proposal};
 use crate::raft::catch_up::CatchingUp;
 use crate::raft::log_store::LogStore;
 use crate::raft::{Leadership, Raft, Status};
@@ -34,6 +34,7 @@ use leader_hint::LeaderHint;
 use mareedb_ipc::wire::stable::command::{Cause, Rules};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::log::KeyRange;
+use mareedb_ipc::wire::stable::stage::Stage;
 use mareedb_ipc::wire::storage::StorageRequest;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId, Revision};
 use mareedb_planted::planted;
@@ -395,6 +396,16 @@ impl Group for Replica {
             is_voter: voters.contains(&replica),
         });
         all.collect()
+    }
+
+    fn backlogs(&self) -> Vec<Backlog> {
+        let status = self.status();
+        let [committed, applied] = [status.committed, status.applied].map(|at| at.map(|at| at.index));
+        let stages = [(Stage::Commit, committed, status.last), (Stage::Apply, applied, committed)];
+        stages
+            .into_iter()
+            .filter_map(|(stage, done, wanted)| Backlog::in_log(self.group(), stage, done, wanted))
+            .collect()
     }
 
     fn apply_again(&self) {

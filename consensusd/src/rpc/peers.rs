@@ -1,6 +1,6 @@
 //! Tracks whether the other nodes are online and fit to lead, and how far they lag.
 
-use crate::messages::node_report::NodeReport;
+use crate::messages::node_report::{NodeProgress, NodeReport};
 use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
@@ -104,6 +104,10 @@ impl Peers {
         let peer = self.peer(addr);
         peer.report = Some(report);
         peer.reported_at = now;
+    }
+    /// Returns what a peer last reported about its progress.
+    pub fn progress(&self, addr: &str) -> Option<&NodeProgress> {
+        self.by_addr.get(addr)?.report.as_ref()?.progress.as_ref()
     }
     /// Records that a peer has reported a stalled disk. The peer repeats this with each ping.
     pub fn set_disk_stalled(&mut self, addr: &str, now: u64) {

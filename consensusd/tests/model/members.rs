@@ -1,6 +1,6 @@
 //! Tests membership changes under faults. Each test runs once with its safety rule and once without it.
 
-use crate::cluster::{Cluster, DEFAULT, SPARE, TIMEOUT, leads_data_group};
+use crate::cluster::{Cluster, DEFAULT, SPARE, TIMEOUT, Timing, leads_data_group};
 use mareedb_consensusd::members::Metadata;
 use mareedb_consensusd::messages::raft::Membership;
 use mareedb_consensusd::rpc::frame::{Frame, Request};
@@ -16,7 +16,11 @@ use std::time::Instant;
 
 /// Forms a cluster and waits until the coordinator has nothing more to write.
 fn form(planted: Option<Fault>) -> Cluster {
-    let cluster = Cluster::form(&DEFAULT, planted);
+    form_with(&DEFAULT, planted)
+}
+
+fn form_with(timing: &Timing, planted: Option<Fault>) -> Cluster {
+    let cluster = Cluster::form(timing, planted);
     for node in 0..3 {
         cluster.disk(node).wait("the keys of all nodes to be recorded", |content| {
             let metadata = Metadata::read(content.groups.get(&META_GROUP)?.state.map.iter());
@@ -107,7 +111,8 @@ fn writes_continue_while_a_removal_waits_for_a_lagging_voter() {
 #[test]
 fn leader_with_stale_metadata_does_not_change_membership() {
     for planted in [None, Some(Fault::RowsOutdated)] {
-        let mut cluster = form(planted);
+        // A node that does not apply can lead for as long as its election timeouts (LIVE-23).
+        let mut cluster = form_with(&Timing { max_ms: 15_000, ..DEFAULT }, planted);
         let old = cluster.leader_of_all();
         let new = (old + 1) % 3;
         cluster.pause_apply(new, true);

@@ -108,9 +108,14 @@ pub(crate) fn verdict(input: &DiagnosticInput<'_>, view: &ClusterView) -> (Verdi
             offline.sort_by_key(|member| input.down_reason(&member.addr) != Some(DownReason::Refused));
             reasons.extend(offline.iter().map(|member| down(input, view, member)));
         }
+        // Without the meta group, it goes without saying that the others wait.
+        if crate::view::cluster_leader(view).is_some() {
+            reasons.extend(super::stalls::findings(view));
+        }
         return (Verdict::NoQuorum, reasons);
     }
     reasons.extend(input.is_restoring.then(restoring));
+    reasons.extend(super::stalls::findings(view));
     let joined = view.members.iter().filter(|member| !member.joining);
     reasons.extend(joined.flat_map(|member| problems(input, view, member)));
     // Writes block until a new cluster's chain has started. A client that waits for "healthy" must find the node ready.

@@ -2,6 +2,7 @@
 
 use super::explain::level;
 use super::findings::{Voters, is_voter};
+use super::stalls::GROUP_STALLED;
 use super::{CHAIN_MISMATCH, Diagnosis, DiagnosticInput};
 use crate::text::{count, duration, list};
 use mareedb_api::v1;
@@ -77,6 +78,8 @@ pub(crate) fn headline(input: &DiagnosticInput<'_>, view: &ClusterView, diagnosi
             let text = "Reads and writes are rejected until the restore completes.";
             Headline::new(level::BAD, "A restore is in progress", text)
         }
+        // If disks are the cause, the headline names them instead.
+        Verdict::Degraded if has(GROUP_STALLED) && !diagnosis.writes_blocked => from_first_reason(level::BAD),
         Verdict::Healthy | Verdict::Degraded => available(view, diagnosis),
     }
 }

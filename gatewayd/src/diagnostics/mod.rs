@@ -12,6 +12,7 @@ mod headline;
 mod node_reports;
 mod placement;
 mod security;
+mod stalls;
 mod transactions;
 
 pub(crate) use chains::{CHAIN_MISMATCH, tamperlock};
@@ -222,14 +223,16 @@ pub(crate) fn diagnose(input: &DiagnosticInput<'_>, view: &ClusterView, report_f
         && group_counts.any(|(able, quorum)| able < quorum);
     let crash_looping = report_findings.iter().filter(|found| found.code == "CRASH_LOOP");
     let mut unstable: Vec<String> = crash_looping.filter_map(|found| found.node.clone()).collect();
-    let failed = chain_findings.iter().chain(&full);
+    let stuck = reasons.iter().filter(|found| found.code == stalls::REPLICA_STALLED);
+    let failed = chain_findings.iter().chain(&full).chain(stuck);
     unstable.extend(failed.filter_map(|found| found.node.clone()));
     reasons.extend(chain_findings);
     reasons.extend(full);
     reasons.extend(expiring);
     unstable.extend(bft::unhealthy_validators(view).filter(|member| member.online).map(|member| member.name.clone()));
     unstable.dedup();
-    let failures_tolerated = if verdict == Verdict::NoQuorum {
+    let is_stalled = reasons.iter().any(|found| found.code == stalls::GROUP_STALLED);
+    let failures_tolerated = if verdict == Verdict::NoQuorum || is_stalled {
         0
     } else {
         // A disk also appears stalled while storaged restarts. Count such a node as one failure.

@@ -54,7 +54,7 @@ use crate::limits::shutdown::Shutdown;
 use crate::limits::sizes::{check_length, page_size};
 use crate::peer::{CallError, Peers};
 use crate::telemetry::metrics::Hop;
-use crate::view::is_affected_by_quarantine;
+use crate::view::{is_affected_by_quarantine, unapplied_group};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::Config;
 use mareedb_ipc::once::Sessions;
@@ -389,9 +389,18 @@ impl Router {
     pub fn not_ready_reason(&self) -> String {
         match self.view() {
             _ if self.is_drained() => "this node is drained".to_owned(),
-            Some(view) if view.ready => String::new(),
-            _ => self.not_ready().message,
+            _ => self.check_serving().err().map(|error| error.message).unwrap_or_default(),
         }
+    }
+
+    /// Checks that this node's replicas are running and apply what is committed.
+    fn check_serving(&self) -> Result<(), ApiError> {
+        let view = self.view().filter(|view| view.ready).ok_or_else(|| self.not_ready())?;
+        unapplied_group(&view).map_or(Ok(()), |group| {
+            let error =
+                ApiError::new(ErrorCode::NotReady, format!("the committed writes of {group} are not being applied"));
+            Err(error.with_remedy("Use another node. Run maree-db-cli cluster status to see which ones are affected."))
+        })
     }
 
     /// Handles a readiness check.
@@ -406,11 +415,9 @@ impl Router {
             let reason = "this node is drained";
             return Err(ApiError::new(ErrorCode::NotReady, reason).with_remedy(UNDRAIN));
         }
-        if self.view().is_some_and(|view| view.ready) {
-            self.shutdown.on_health_check();
-            return Ok(());
-        }
-        Err(self.not_ready())
+        self.check_serving()?;
+        self.shutdown.on_health_check();
+        Ok(())
     }
 
     /// Starts timing a hop, and records it in the request's trace if there is one.

@@ -238,6 +238,7 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
         quarantine: None,
         members: vec![member(1), member(2), member(3)],
         groups: vec![group(META_GROUP, meta), group(FIRST_DATA_GROUP, data)],
+        stalls: Default::default(),
         waiting: Vec::new(),
         moved: Vec::new(),
         is_missing_data: false,

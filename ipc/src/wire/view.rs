@@ -5,9 +5,11 @@ use super::partition::{PartitionSettings, PartitionView};
 use super::stable::hello::{NodeIdentity, Reason};
 use super::stable::log::KeyRange;
 use super::stable::members::Announcement;
+use super::stable::stage::Stage;
 use super::{GroupId, LogPosition, NodeId, ReplicaId};
 use mareedb_planted::planted;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// This node's view of the cluster. consensusd sends the full view on every change, and at least every 200 ms.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +35,8 @@ pub struct ClusterView {
     pub quarantine: Option<String>,
     /// The replication groups known to this node: the meta group, the partitions in key order, and the etcd group.
     pub groups: Vec<GroupView>,
+    /// The work of this node and of the online members that has not advanced for seconds.
+    pub stalls: BTreeSet<Stall>,
     /// The cluster-wide partition settings.
     pub partition_settings: PartitionSettings,
     /// The members whose configuration differs from `partition_settings`.
@@ -113,6 +117,17 @@ impl ClusterView {
     pub fn group(&self, id: GroupId) -> Option<&GroupView> {
         self.groups.iter().find(|group| group.id == id)
     }
+}
+
+/// A stage at which a node's work for a group has stopped advancing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Stall {
+    /// The node that waits.
+    pub node: NodeId,
+    /// The group.
+    pub group: GroupId,
+    /// What the node waits for.
+    pub stage: Stage,
 }
 
 /// The progress of cluster bootstrap.

@@ -308,6 +308,12 @@ faults! {
     LeavesCountAsDead,
     /// Replicas that campaign for a partition at the same time grant each other's pre-votes (LIVE-22).
     RivalsIgnored,
+    /// A node keeps leading although only its peers apply entries or get tickets (LIVE-23).
+    StallsIgnored,
+    /// A node keeps leading although a peer reaches more members (LIVE-24).
+    CutLinksIgnored,
+    /// The status does not show writes that wait (HEALTH-1).
+    StallsHidden,
     LostReplicaAnswered,
     /// A recovered meta group reuses the ids of the changes that it has lost (REC-7).
     DropAcknowledgedEarly,

@@ -314,6 +314,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
                 shard: 1,
             }),
         }],
+        stalls: Default::default(),
         waiting: vec![("n4".into(), "a:4".into())],
         moved: Vec::new(),
         is_missing_data: false,

@@ -10,7 +10,8 @@ use std::time::SystemTime;
 const ELECTION_TIMEOUT_MS: u64 = 500;
 /// The supervisor logs this once all daemons are up again, whichever node leads.
 const SERVING: &str = "the node is serving again";
-const STALLED: &str = "the disk is stalled; giving up leadership";
+/// A node logs this if its disk is stalled, or if it makes no progress for another reason.
+const STALLED: &str = "; giving up leadership";
 
 /// What the nodes have recorded since a daemon was killed.
 #[derive(Debug)]

@@ -21,7 +21,7 @@ use super::approvals::Approvals;
 use super::attest::Attester;
 use super::core::Input;
 use super::future_messages::FutureMessages;
-use super::io::{Io, To};
+use super::io::{GROUP, Io, To};
 use super::last_vote_check::LastVoteCheck;
 use super::mempool::author::Author;
 use super::mempool::pool::Pool;
@@ -44,7 +44,7 @@ use crate::bft_types::messages::Message;
 use crate::bft_types::tip::Tip;
 use crate::bft_types::vote::{SignedVote, Step};
 use crate::gateway_replies::Call;
-use crate::group::{Group, GroupMember, Proposal};
+use crate::group::{Backlog, Group, GroupMember, Proposal};
 use crate::tasks::Tasks;
 use commit::Retention;
 use ed25519_dalek::SigningKey;
@@ -53,6 +53,7 @@ use mareedb_ipc::wire::stable::bft::Abstention;
 use mareedb_ipc::wire::stable::command::{Command, encode_command};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::log::LogEntry;
+use mareedb_ipc::wire::stable::stage::Stage;
 use mareedb_ipc::wire::{LogPosition, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -418,6 +419,14 @@ impl Group for Validator {
         let member =
             |node| GroupMember { node, name: self.config.name(node), is_voter: self.config.is_validator(node) };
         self.config.members().map(member).collect()
+    }
+
+    fn backlogs(&self) -> Vec<Backlog> {
+        // A height without commands may have been started by a Byzantine node, and keeps no client waiting.
+        let is_deciding = self.height.is_some() && !self.pool.is_empty();
+        let undecided = is_deciding.then_some(Backlog { group: GROUP, stage: Stage::Commit, done: self.tip.height });
+        let [applied, decided] = [self.storage.applied(), self.tip.last()].map(|at| at.map(|at| at.index));
+        undecided.into_iter().chain(Backlog::in_log(GROUP, Stage::Apply, applied, decided)).collect()
     }
 
     fn apply_again(&self) {

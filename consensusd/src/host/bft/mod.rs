@@ -89,7 +89,7 @@ impl BftMode {
     }
 
     /// Returns this node's validator if it is running.
-    fn validator(&self) -> Option<&Validator> {
+    pub(super) fn validator(&self) -> Option<&Validator> {
         match &self.stage {
             Stage::Running(validator) => Some(validator),
             _ => None,

@@ -257,6 +257,7 @@ impl Cluster {
                 zone: self.io.config.cluster.zone.clone(),
                 is_evacuating: self.io.is_evacuating(),
             },
+            progress: None,
         })
     }
 

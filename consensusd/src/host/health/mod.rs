@@ -1,28 +1,39 @@
-//! The condition of this node's disk and clock, and what the other members report about their own.
+//! The condition of this node's disk, clock and progress, and what the other members report about their own.
 
 mod clock_monitor;
 mod disk_monitor;
+mod progress;
+
+pub(super) use progress::Work;
 
 use super::cluster::Cluster;
 use super::io::Io;
 use crate::members::Observation;
 use clock_monitor::ClockMonitor;
 use disk_monitor::DiskMonitor;
+use mareedb_config::Config;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::stable::hello::PeerHello;
+use progress::ProgressMonitor;
 
 /// The conditions that apply to all groups on this node.
 pub(super) struct Health {
     pub disk: DiskMonitor,
     pub clocks: ClockMonitor,
+    pub progress: ProgressMonitor,
     /// Whether this process is about to stop.
     pub is_stopping: bool,
 }
 
 impl Health {
     /// Creates the monitors. `clock_ahead_ms` is the excessive clock offset that the previous run found, if any.
-    pub(super) fn new(clock_ahead_ms: Option<u64>) -> Health {
-        Health { disk: DiskMonitor::default(), clocks: ClockMonitor::restored(clock_ahead_ms), is_stopping: false }
+    pub(super) fn new(config: &Config, clock_ahead_ms: Option<u64>) -> Health {
+        Health {
+            disk: DiskMonitor::default(),
+            clocks: ClockMonitor::restored(clock_ahead_ms),
+            progress: ProgressMonitor::new(config),
+            is_stopping: false,
+        }
     }
 
     /// Whether this node could persist a vote immediately, and is not about to stop.

@@ -10,7 +10,7 @@ use super::announce::{Announcer, build_view, ping};
 use super::bft::BftMode;
 use super::cluster::Cluster;
 use super::events::{ChainEvent, Event};
-use super::health::Health;
+use super::health::{Health, Work};
 use super::io::Io;
 use super::mode::Mode;
 use super::node::Node;
@@ -24,6 +24,7 @@ use crate::bft::Validator;
 use crate::bootstrap::REMOVED;
 use crate::clock::HybridClock;
 use crate::gateway_replies::GatewayReplies;
+use crate::group::Group;
 use crate::replica::Replica;
 use crate::rpc::PeerRpc;
 use crate::rpc::command_limit::CommandLimit;
@@ -105,7 +106,7 @@ impl Host {
             schedule: Schedule::default(),
             stored: StoredState::new(&io.config, inheritance.topology().shards),
             cluster: Cluster::new(&io, name),
-            health: Health::new(is_ahead.then_some(held_ms)),
+            health: Health::new(&io.config, is_ahead.then_some(held_ms)),
             tamperlock: TamperLock::new(io.clone()),
             requests: Requests::default(),
             io,
@@ -319,9 +320,22 @@ impl Host {
         }
     }
 
-    /// Checks the disk, the clock and the replicas. A node with a stalled disk or a wrong clock gives up leadership.
+    /// Checks this node's progress, disk, clock and replicas. A problem with the first three costs it its leadership.
     fn monitor(&mut self, now: u64) {
         let Host { node, mode, .. } = self;
+        if node.health.progress.is_check_due(now) {
+            let work = match mode {
+                Mode::Raft(raft) => raft.work(now),
+                Mode::Bft(bft) => {
+                    Work { backlogs: bft.validator().map(Group::backlogs).unwrap_or_default(), ..Work::default() }
+                }
+            };
+            if node.health.progress.check(&node.io, &node.cluster, &work, now) {
+                node.schedule.ping.expire();
+                // That check also decides whether this node campaigns.
+                node.health.clocks.check_now();
+            }
+        }
         if let Some(has_stall_changed) = node.health.disk.check_if_due(&node.io, &mut node.schedule, now)
             && let Mode::Raft(raft) = mode
         {

@@ -10,10 +10,11 @@ mod placement;
 pub(super) use partitions::survivors::no_partitions;
 
 use super::events::RaftEvent;
-use super::groups::{Engine, Groups};
+use super::groups::{Engine, Groups, voting_nodes};
+use super::health::Work;
 use super::io::Io;
 use super::node::Node;
-use super::timer::RECONCILE_MS;
+use super::timer::{RECONCILE_MS, Timer};
 use crate::bootstrap::Action;
 use crate::gateway_replies::Call;
 use crate::group::Group;
@@ -43,10 +44,14 @@ use partitions::survivors::Takeovers;
 use partitions::{Partitions, idle_interval_ms};
 use placement::PlacementHandler;
 
+/// Interval at which a node that waits for a ticket requests another one.
+const TICKET_PROBE_MS: u64 = 500;
+
 /// The main loop's parts in Raft mode.
 pub(super) struct RaftMode {
     groups: Groups,
     tickets: Tickets,
+    ticket_probe: Timer,
     metadata: MetadataSync,
     survey: Survey,
     leadership: Leadership,
@@ -64,6 +69,7 @@ impl RaftMode {
         RaftMode {
             groups: Groups::default(),
             tickets: Tickets::new(io.rpc.clone()),
+            ticket_probe: Timer::default(),
             metadata: MetadataSync::default(),
             survey: Survey::default(),
             leadership: Leadership::default(),
@@ -85,6 +91,19 @@ impl RaftMode {
     pub(super) fn complete_view(&self, view: &mut ClusterView, now: u64) {
         self.metadata.complete_view(view);
         self.partitions.complete_view(view, now);
+    }
+
+    /// Returns the work that is waiting. A sleeping replica has none.
+    pub(super) fn work(&mut self, now: u64) -> Work {
+        if self.ticket_probe.fires(now, TICKET_PROBE_MS) {
+            self.tickets.probe();
+        }
+        let meta = self.groups.get(META_GROUP);
+        let tickets = meta.and_then(|meta| self.tickets.backlog(meta));
+        let backlogs = Vec::from_iter(self.groups.awake().flat_map(Group::backlogs).chain(tickets));
+        let replicas = backlogs.iter().filter_map(|backlog| self.groups.get(backlog.group));
+        let voters = replicas.map(|replica| (replica.group(), voting_nodes(replica))).collect();
+        Work { backlogs, voters, meta_leader: meta.and_then(Replica::leader_node) }
     }
 
     pub(super) fn leaders(&self) -> &Leaders {

@@ -113,6 +113,7 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
         is_missing_data,
         quarantine: sources.quarantine.clone(),
         groups,
+        stalls: BTreeSet::new(),
         partition_settings,
         other_settings: settings.filter(|(_, own)| *own != partition_settings).collect(),
         waiting: sources.waiting.clone(),

@@ -3,7 +3,7 @@
 
 use crate::bootstrap::{Identity, Message};
 use crate::members::{InitialCluster, Member, NodeInfo};
-use crate::messages::node_report::{NodePlacement, NodeReport};
+use crate::messages::node_report::{NodePlacement, NodeProgress, NodeReport, Wait};
 use crate::messages::raft::{
     AppendError, AppendRequest, AppendResponse, Body, Entry, Membership, ReplicaLocation, TransferError, VoteRequest,
     VoteResponse,
@@ -16,6 +16,7 @@ use bytes::Bytes;
 use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::stable::hello::Reason;
 use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
+use mareedb_ipc::wire::stable::stage::Stage;
 use mareedb_ipc::wire::stable::tamperlock::{
     Difference, Head, IntegrityStatus, OperatorOrder, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark,
     SignedHead,
@@ -217,11 +218,24 @@ fn frames() {
         is_draining: true,
         is_bft: false,
         placement: NodePlacement::default(),
+        progress: None,
     };
     let placed =
         NodeReport { placement: NodePlacement { zone: Some("z".into()), is_evacuating: true }, ..report.clone() };
     assert_eq!(placed.encode(), [&report.encode()[..], &hex("01 017a 01")].concat());
     assert_eq!(NodeReport::decode(&placed.encode()).unwrap(), placed);
+    let waits = [Stage::Ticket, Stage::Commit, Stage::Apply].map(|stage| Wait {
+        group: GroupId(4),
+        stage,
+        ms: 5,
+        recent_ms: 6,
+    });
+    let (heard, reached) = (vec![NodeId(7), NodeId(8)], vec![NodeId(7)]);
+    let progress = Some(NodeProgress { waits: waits.into(), heard, reached, is_on_probation: true });
+    let waiting = NodeReport { progress, ..report.clone() };
+    let appended = hex("00 00 03 04000506 04010506 04020506 020708 0107 01");
+    assert_eq!(waiting.encode(), [&report.encode()[..], &appended].concat());
+    assert_eq!(NodeReport::decode(&waiting.encode()).unwrap(), waiting);
     assert_encodings(vec![
         (Frame::Ping { run: 1, report: None }, "000100"),
         (Frame::Ping { run: 1, report: Some(LeaderReport { term: 2, lags: vec![(NodeId(3), 4)] }) }, "00010102010304"),

@@ -19,6 +19,7 @@ mod testing;
 
 use super::Replica;
 use super::rounds::Rounds;
+use crate::group::Backlog;
 use crate::messages::raft::VoteRequest;
 use crate::messages::ticket::{Delivery, Grant, TicketRequest};
 use crate::rpc::PeerRpc;
@@ -28,7 +29,8 @@ use crate::rt;
 use futures::FutureExt;
 use futures::future::{Either, select};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
-use mareedb_ipc::wire::{GroupId, ReplicaId, Revision};
+use mareedb_ipc::wire::stable::stage::Stage;
+use mareedb_ipc::wire::{GroupId, META_GROUP, ReplicaId, Revision};
 use mareedb_planted::planted;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -64,6 +66,8 @@ struct Shared {
     is_in_use: AtomicBool,
     /// The highest ticket that this node has received.
     last: AtomicU64,
+    /// Whether a request has started since the last one succeeded.
+    is_awaited: AtomicBool,
 }
 
 /// Has every request name a partition for as long as it exists. The caller cannot know which request will serve it.
@@ -118,6 +122,31 @@ impl Tickets {
         (highest > 0).then_some(Revision(highest))
     }
 
+    /// LIVE-23: returns a backlog if this node waits for a ticket, or would have to because the meta group has no leader
+    /// that it hears. An idle node would otherwise seem better off than a busy one.
+    pub fn backlog(&self, meta: &Replica) -> Option<Backlog> {
+        let (timeout, _) = meta.raft().election_timeout();
+        let has_issuer = match meta.raft().leading_term() {
+            Some(_) => meta.raft().has_contact(),
+            None => meta.leader_silence_ms() < timeout.as_millis(),
+        };
+        let is_waiting = self.are_in_use() && (self.is_awaited() || !has_issuer);
+        let done = self.shared.last.load(Ordering::Relaxed);
+        is_waiting.then_some(Backlog { group: META_GROUP, stage: Stage::Ticket, done })
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.shared.is_awaited.load(Ordering::Relaxed)
+    }
+
+    /// Requests a ticket if the last request has not succeeded, so that the backlog ends exactly when its cause does.
+    pub fn probe(&self) {
+        if self.are_in_use() && self.is_awaited() {
+            let tickets = self.clone();
+            rt::spawn(async move { drop(tickets.request(Revision(0), Revision(0)).await) });
+        }
+    }
+
     /// Returns whether the keys are split, so that writes need tickets.
     fn are_in_use(&self) -> bool {
         self.shared.is_in_use.load(Ordering::Relaxed)
@@ -152,7 +181,9 @@ impl Tickets {
                 return Ok(Arc::new(Grant { ticket, ..Grant::default() }));
             }
         });
+        self.shared.is_awaited.store(true, Ordering::Relaxed);
         let grant = self.rounds.next().await?;
+        self.shared.is_awaited.store(false, Ordering::Relaxed);
         self.shared.last.fetch_max(grant.ticket.0, Ordering::Relaxed);
         Ok(grant)
     }

@@ -1,6 +1,7 @@
 mod chains;
 mod etcd;
 mod placement;
+mod stalls;
 
 use super::findings::slow_link;
 use super::*;

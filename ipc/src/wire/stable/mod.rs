@@ -20,6 +20,7 @@ pub mod packed_steps;
 pub mod partition;
 pub mod restore;
 pub mod shared_lease;
+pub mod stage;
 pub mod tamperlock;
 pub mod ticket;
 pub mod two_phase;

@@ -170,7 +170,7 @@ impl LeadershipHandler<'_> {
     }
 
     /// Retries transferring the groups that this node still leads although it should not, for example because it is
-    /// stopping, its disk is stalled or a replica is quarantined.
+    /// stopping, makes no progress or has a quarantined replica.
     pub(crate) fn retry_transfer(&mut self, now: u64) {
         let LeaderPolicy { io, health, tamperlock, .. } = self.policy;
         if health.is_stopping {
@@ -179,11 +179,15 @@ impl LeadershipHandler<'_> {
             self.transfer_if_leading("stopping", TransferReason::Leaving, now);
         } else if health.disk.is_stalled() {
             self.transfer_if_leading("the disk is stalled", TransferReason::Unfit, now);
+        } else if health.progress.is_behind() {
+            self.transfer_if_leading("this node makes no progress", TransferReason::Unfit, now);
         } else if io.is_draining() {
             self.transfer_if_leading("the node is drained", TransferReason::Unfit, now);
         } else if self.policy.is_being_removed() {
             // Transfer even if this node leads only some groups, because only a leader of all groups can remove it.
             self.transfer_if_leading("the node is being removed", TransferReason::Unfit, now);
+        } else if health.progress.yields() {
+            self.transfer_if_leading("a peer reaches more members", TransferReason::CutOff, now);
         } else if tamperlock.any_quarantine().is_some() {
             self.transfer_if_leading("a replica is in quarantine", TransferReason::Quarantined, now);
         }

@@ -26,6 +26,8 @@ pub(crate) enum TransferReason {
     Unfit,
     /// Like `Unfit`, but only for the groups that a quarantine affects.
     Quarantined,
+    /// A peer reaches more members. Like `Unfit`, but a group keeps its leader until it has sent a snapshot (LIVE-15).
+    CutOff,
     /// This node is about to stop.
     Leaving,
     /// The meta group and the data group have different leaders.
@@ -171,9 +173,15 @@ impl<'a> LeaderPolicy<'a> {
         self.is_affected_by_quarantine(group) && !self.groups.all().any(is_leaderless)
     }
 
-    /// Whether this node leads only as a last resort, because it is drained or being removed.
+    /// Whether this node leads only as a last resort, because it is drained, being removed, or makes no progress.
     pub(crate) fn avoids_leadership(&self) -> bool {
-        self.io.is_draining() || self.is_being_removed()
+        self.io.is_draining() || self.is_being_removed() || self.health.progress.is_behind()
+    }
+
+    /// Whether a node has yielded so recently that an optional transfer to it could well be reversed (ADR 79).
+    pub(crate) fn is_on_probation(&self, node: NodeId) -> bool {
+        let addr = self.io.rpc.addresses().get(node);
+        addr.and_then(|addr| self.cluster.peers.progress(&addr)).is_some_and(|progress| progress.is_on_probation)
     }
 
     /// LIVE-15: whether this node postpones the optional transfers of a group's leadership until it has sent a snapshot.
@@ -196,6 +204,7 @@ impl<'a> LeaderPolicy<'a> {
         let is_starting = self.cluster.formed().is_some() && !self.groups.are_complete();
         self.health.can_lead()
             && !self.avoids_leadership()
+            && !self.health.progress.yields()
             && !is_starting
             // If only its meta replica is quarantined, this may be the only node that can serve clients.
             && (self.is_split() || !self.tamperlock.has_data_in_quarantine())
@@ -255,6 +264,7 @@ impl<'a> LeaderPolicy<'a> {
         let leads = |replica: &&Replica| {
             replica.raft().is_leader()
                 && (reason != TransferReason::Quarantined || self.is_affected_by_quarantine(replica.group()))
+                && (reason != TransferReason::CutOff || !self.keeps_leading_for_snapshot(replica))
         };
         let metadata = self.cluster.metadata();
         let follows = |replica: &&Replica| metadata.is_some_and(|it| it.follows_coordinator(replica.group()));
@@ -290,7 +300,7 @@ impl<'a> LeaderPolicy<'a> {
         }
         if names.is_empty() {
             let requirement = "able to take over leadership (it must be online and caught up, with a working disk and \
-                 a correct clock)";
+                 a correct clock, and must reach as many members as the others)";
             return Err(ConsensusError::Rejected(match to {
                 Some(_) => format!("the target node is not a voter that is {requirement}"),
                 None => format!("no other voter is {requirement}"),

@@ -292,7 +292,8 @@ impl LeaderHandler<'_> {
         let follows = self.cluster.metadata().is_some_and(|metadata| metadata.follows_coordinator(replica.group()));
         let coordinator = || self.groups.get(META_GROUP).and_then(Replica::leader_node);
         let preferred = transfer::preferred(record, self.policy.keeps_leading_for_snapshot(replica));
-        let preferred = preferred.filter(|node| !follows || coordinator() == Some(*node));
+        let preferred = preferred
+            .filter(|node| if follows { coordinator() == Some(*node) } else { !self.policy.is_on_probation(*node) });
         let voters = replica.raft().members().voter_sets().pop().unwrap_or_default();
         let targets = transfer::targets(record, &voters, replica.id(), preferred);
         targets.into_iter().any(|node| self.policy.transfer_group_to(replica, node, now))

@@ -112,7 +112,7 @@ def round_trip(_: int) -> list[Step]:
 def soak(first: int) -> list[Step]:
     def step(name: str, options: str) -> Step:
         runner = f"{BIN}/maree-db-chaos {options} --seed {first} --dir {BIN.parent}/chaos/{name}"
-        return Step(name, lambda s: f"{runner} --load-s 10 --minutes {s / 60:.2f}", True)
+        return Step(name, lambda s: f"{runner} --minutes {s / 60:.2f}", True)
 
     return [
         step("three-nodes", "--rate 300"),

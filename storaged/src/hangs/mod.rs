@@ -7,6 +7,8 @@
 mod injected;
 mod watchdog;
 
+#[cfg(feature = "faults")]
+pub(crate) use injected::wait_while_stuck;
 pub(crate) use watchdog::Watchdog;
 
 use nix::unistd::{Pid, gettid};

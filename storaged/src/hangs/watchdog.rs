@@ -69,6 +69,8 @@ impl Watchdog {
         }
         self.sampled_at = Instant::now();
         #[cfg(feature = "faults")]
+        super::injected::read_stuck(&self.data_dir);
+        #[cfg(feature = "faults")]
         if super::injected::take_request(&self.data_dir) {
             self.limit = super::injected::LIMIT;
         }

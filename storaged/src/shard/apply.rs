@@ -30,6 +30,8 @@ const FULL_DISK_RETRY: Duration = Duration::from_secs(10);
 pub(super) fn serve(shared: &Shared) -> Result<(), ExitReason> {
     let mut finished = None;
     while let Some((group, job)) = shared.applies.next(finished) {
+        #[cfg(feature = "faults")]
+        hangs::wait_while_stuck(group);
         hangs::watched(|| serve_one(shared, group, job))?;
         finished = Some(group);
     }

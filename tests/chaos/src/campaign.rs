@@ -84,8 +84,8 @@ pub struct Args {
     /// Faults to inject: all, none, or a list of names and families, for example kill,net-oneway.
     #[arg(long, default_value = "all")]
     pub faults: String,
-    /// Duration of the load in each round, in seconds.
-    #[arg(long, default_value_t = 10)]
+    /// Duration of the load in each round, in seconds. Long faults need more than ten.
+    #[arg(long, default_value_t = 30)]
     pub load_s: u64,
     /// Maximum number of operations per second.
     #[arg(long, default_value_t = 1200)]

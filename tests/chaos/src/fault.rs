@@ -2,6 +2,10 @@
 
 use mareedb_testbed::cluster::DaemonName;
 
+/// The duration of a long fault, in ms. It exceeds the limits of LIVE-2 and HEALTH-1 by more than their checks allow for
+/// a busy machine. A cluster that recovers only when a fault ends would pass with a shorter one.
+pub const LONG_MS: (u64, u64) = (9_000, 10_000);
+
 /// The action that a fault performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
@@ -31,6 +35,8 @@ pub enum Action {
     IsolateLeader,
     /// Drops packets from a node to one or all of its peers, but not in the opposite direction.
     OneWay,
+    /// Cuts the link between the meta group's leader and one other node.
+    CutLink,
     /// Splits the network into two halves, with one node that can reach both.
     Bridge,
     /// Repeatedly cuts and restores all links of a node.
@@ -65,6 +71,10 @@ pub enum Action {
     TearWrite,
     /// Crashes storaged just before a write.
     LoseWrite,
+    /// Blocks the threads that apply entries on one node, for one group or for all.
+    StallApply,
+    /// Blocks the threads that apply entries on all nodes.
+    FreezeApply,
     /// Steps a node's wall clock.
     JumpClock,
     /// Overwrites an index or a record in a ring.
@@ -172,11 +182,27 @@ pub struct Fault {
     pub weight: u64,
 }
 
+impl Fault {
+    /// Whether the fault sometimes lasts for [`LONG_MS`]. The other faults are single events, are ended by the
+    /// supervisor, always outlast the limits, or keep a node down just as `node-kill` does.
+    pub fn can_be_long(&self) -> bool {
+        use Action::{
+            FailCreate, JumpClock, KillMajority, KillNode, LimitMemory, RestartNode, SlowWrites, StallApply,
+            StopSupervisor,
+        };
+        self.name.starts_with("net-")
+            || self.requirement == Requirement::Disk
+            || matches!(self.action, KillNode | RestartNode | KillMajority | StopSupervisor | LimitMemory)
+            || matches!(self.action, SlowWrites | FailCreate | StallApply | JumpClock)
+    }
+}
+
 const fn fault(name: &'static str, action: Action, scope: Scope, duration_ms: (u64, u64), weight: u64) -> Fault {
     let requirement = match action {
         Action::Halves
         | Action::IsolateLeader
         | Action::OneWay
+        | Action::CutLink
         | Action::Bridge
         | Action::Flap
         | Action::Delay
@@ -196,6 +222,8 @@ const fn fault(name: &'static str, action: Action, scope: Scope, duration_ms: (u
         | Action::FailCreate
         | Action::TearWrite
         | Action::LoseWrite
+        | Action::StallApply
+        | Action::FreezeApply
         | Action::Diverge
         | Action::JumpClock => Requirement::InjectableFaults,
         Action::SplitPartition | Action::MoveReplica | Action::MoveLeader => Requirement::Partitions,
@@ -226,6 +254,7 @@ pub const FAULTS: &[Fault] = &[
     fault("net-halves", Action::Halves, Scope::Node, (300, 4000), 5),
     fault("net-leader", Action::IsolateLeader, Scope::Node, (300, 4000), 5),
     fault("net-oneway", Action::OneWay, Scope::Node, (300, 4000), 4),
+    fault("net-link", Action::CutLink, Scope::Node, (300, 4000), 5),
     fault("net-bridge", Action::Bridge, Scope::Node, (300, 4000), 3),
     fault("net-flap", Action::Flap, Scope::Node, (800, 4000), 3),
     fault("net-delay", Action::Delay, Scope::Node, (500, 4000), 3),
@@ -233,7 +262,6 @@ pub const FAULTS: &[Fault] = &[
     fault("net-loss", Action::Loss, Scope::Node, (500, 3000), 3),
     fault("net-reset", Action::Reset, Scope::Node, (50, 1000), 4),
     fault("net-refuse", Action::Refuse, Scope::Node, (200, 2000), 2),
-    // The duration is long enough to expose a cluster that does not recover.
     fault("net-deaf", Action::DeafLeader, Scope::Node, (3000, 8000), 2),
     fault("net-far", Action::Wan, Scope::Node, (1000, 6000), 2),
     fault("disk-stall", Action::StallDisk, Scope::Node, (50, 4000), 4),
@@ -244,6 +272,8 @@ pub const FAULTS: &[Fault] = &[
     fault("io-nospace", Action::FailCreate, Scope::Node, (300, 3000), 2),
     fault("io-tear", Action::TearWrite, Scope::Node, (0, 0), 4),
     fault("io-lose", Action::LoseWrite, Scope::Node, (0, 0), 4),
+    fault("apply-stall", Action::StallApply, Scope::Node, (300, 4000), 5),
+    fault("apply-freeze", Action::FreezeApply, Scope::Cluster, LONG_MS, 1),
     fault("clock-jump", Action::JumpClock, Scope::Node, (50, 6000), 4),
     fault("ring-corrupt", Action::CorruptRing, Scope::Node, (100, 300), 4),
     fault("ring-full", Action::FillRing, Scope::Node, (200, 950), 1),

@@ -1,5 +1,6 @@
 //! Records when writes are acknowledged, and finds the longest pause (gap) after each fault.
 
+use crate::outages::{HealthyStatus, Outage};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 use tokio::sync::watch;
@@ -10,6 +11,8 @@ pub const AFTERMATH_MS: u64 = 2500;
 const SETTLED_MS: u64 = 500;
 /// Replaces [`SETTLED_MS`] for two faults on the same node, because its supervisor delays repeated restarts.
 const BACKOFF_MS: u64 = 2000;
+/// After a longer fault, its victims may need any time to catch up.
+const SHORT_MS: u64 = 5000;
 
 /// Records when each node acknowledged writes, in ms since the start. Also records refused connections and malformed
 /// responses.
@@ -120,17 +123,29 @@ impl AckLog {
 
     /// Returns the index and gap of each isolated fault. The gap is the longest time for which any one healthy node
     /// acknowledged no write. It is measured from the start of the fault until [`AFTERMATH_MS`] after its end, or until
-    /// the next fault.
+    /// the next fault. If the fault hit a cluster that was `healthy`, the `outages` of single groups count too.
     ///
     /// `end_ms` is the time at which the clients stopped. A fault has no gap if it left no node healthy, overlapped
-    /// another fault, preceded the first write, or hit a node less than `BACKOFF_MS` after another fault did.
-    pub fn gaps(&self, faults: &[InjectedFault], end_ms: u64) -> Vec<(usize, u64)> {
+    /// another fault, preceded the first write, or hit a node less than `BACKOFF_MS` after another fault did. Nor has
+    /// it one if the cluster has not been healthy since a long fault.
+    pub fn gaps(
+        &self,
+        faults: &[InjectedFault],
+        outages: &[Outage],
+        healthy: &[HealthyStatus],
+        end_ms: u64,
+    ) -> Vec<(usize, u64)> {
         let mut gaps = Vec::new();
         for (at, fault) in faults.iter().enumerate() {
             let others = || faults.iter().enumerate().filter(move |(other, _)| *other != at).map(|(_, other)| other);
-            let disturbed = others().any(|other| {
+            let earlier = || others().filter(|other| other.started_ms <= fault.ended_ms);
+            let healthy_at =
+                healthy.iter().filter(|it| it.received_ms <= fault.started_ms).map(|it| it.requested_ms).max();
+            let has_healed = |other: &InjectedFault| healthy_at >= Some(other.ended_ms);
+            let disturbed = earlier().any(|other| {
                 let settled = if other.node == fault.node { BACKOFF_MS } else { SETTLED_MS };
-                other.started_ms <= fault.ended_ms && other.ended_ms + settled > fault.started_ms
+                other.ended_ms + settled > fault.started_ms
+                    || (other.ended_ms - other.started_ms > SHORT_MS && !has_healed(other))
             });
             let next = others().map(|other| other.started_ms).filter(|started| *started > fault.ended_ms).min();
             let until = (fault.ended_ms + AFTERMATH_MS).min(next.unwrap_or(u64::MAX)).min(end_ms);
@@ -145,7 +160,10 @@ impl AckLog {
                 .filter(|node| fault.victims & (1 << node) == 0)
                 .map(|node| self.longest_pause(node, fault.started_ms, until))
                 .max();
-            gaps.extend(worst.map(|worst| (at, worst)));
+            let overlaps =
+                outages.iter().map(|it| it.to_ms.min(until).saturating_sub(it.from_ms.max(fault.started_ms)));
+            let outage = overlaps.max().filter(|_| earlier().all(has_healed)).unwrap_or(0);
+            gaps.extend(worst.map(|worst| (at, worst.max(outage))));
         }
         gaps
     }
@@ -175,9 +193,9 @@ mod tests {
     fn gap_is_longest_pause_of_any_healthy_node() {
         let acks = acks(&[&[900, 1000, 1010, 1600, 9000], &[1000, 1005], &[990, 8000]]);
         // Node 1 acknowledges nothing more until the clients stop. That pause counts only if it is not a victim.
-        let gaps = acks.gaps(&[fault(0b110, 1000, 1200)], 3000);
+        let gaps = acks.gaps(&[fault(0b110, 1000, 1200)], &[], &[], 3000);
         assert_eq!(gaps, [(0, 1400)]);
-        let gaps = acks.gaps(&[fault(0b100, 1000, 1200)], 3000);
+        let gaps = acks.gaps(&[fault(0b100, 1000, 1200)], &[], &[], 3000);
         assert_eq!(gaps, [(0, 1995)]);
     }
 
@@ -186,7 +204,7 @@ mod tests {
         let times: Vec<u64> = (0..200).map(|n| n * 10).chain([4000]).collect();
         let acks = acks(&[&times]);
         let faults = [at_node(0, 0, 500, 600), at_node(1, 0, 1200, 1990)];
-        assert_eq!(acks.gaps(&faults, 5000), [(0, 10), (1, 2010)]);
+        assert_eq!(acks.gaps(&faults, &[], &[], 5000), [(0, 10), (1, 2010)]);
     }
 
     #[test]
@@ -194,7 +212,7 @@ mod tests {
         let acks = acks(&[&[10, 20]]);
         let count = |node, started_ms| {
             let faults = [at_node(0, 0, 10, 20), at_node(node, 0, started_ms, started_ms + 10)];
-            acks.gaps(&faults, 9000).len()
+            acks.gaps(&faults, &[], &[], 9000).len()
         };
         assert_eq!((count(0, 1020), count(0, 2020)), (1, 2));
         // A second fault on a different node does have a gap.
@@ -204,15 +222,28 @@ mod tests {
     #[test]
     fn a_fault_before_the_first_write_has_no_gap() {
         let acks = acks(&[&[2500, 2600]]);
-        assert_eq!(acks.gaps(&[fault(0, 300, 300)], 9000), []);
-        assert_eq!(acks.gaps(&[fault(0, 2550, 2550)], 9000).len(), 1);
+        assert_eq!(acks.gaps(&[fault(0, 300, 300)], &[], &[], 9000), []);
+        assert_eq!(acks.gaps(&[fault(0, 2550, 2550)], &[], &[], 9000).len(), 1);
+    }
+
+    #[test]
+    fn the_outage_of_one_group_is_a_gap_if_the_cluster_had_healed() {
+        let acks = acks(&[&Vec::from_iter((0..3_000).map(|n| n * 10))]);
+        let outages = [Outage { key: "k".into(), from_ms: 12_500, to_ms: 21_000 }];
+        let healthy = [HealthyStatus { node: 0, requested_ms: 11_000, received_ms: 11_100 }];
+        let last_gap = |first_ms, healthy: &[HealthyStatus]| {
+            let faults = [at_node(1, 0, first_ms, 10_000), at_node(2, 0, 12_000, 21_000)];
+            acks.gaps(&faults, &outages, healthy, 29_000).get(1).map(|(_, gap_ms)| *gap_ms)
+        };
+        assert_eq!((last_gap(9_000, &healthy), last_gap(1_000, &healthy)), (Some(8_500), Some(8_500)));
+        assert_eq!((last_gap(9_000, &[]), last_gap(1_000, &[])), (Some(10), None));
     }
 
     #[test]
     fn overlapping_faults_have_no_gap() {
         let acks = acks(&[&[10, 20]]);
-        assert_eq!(acks.gaps(&[fault(0, 10, 1000), fault(0, 900, 2000)], 9000), []);
+        assert_eq!(acks.gaps(&[fault(0, 10, &[], &[], 1000), fault(0, 900, 2000)], 9000), []);
         // A fault that hits all nodes has no gap, either.
-        assert_eq!(acks.gaps(&[fault(1, 10, 20)], 9000), []);
+        assert_eq!(acks.gaps(&[fault(1, 10, 20)], &[], &[], 9000), []);
     }
 }

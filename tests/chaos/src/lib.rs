@@ -4,8 +4,8 @@
 //! The seed of a [`round`] determines the [`schedule`] of faults (from the table in [`fault`]) and the clients' choices
 //! ([`workload`]), but not the timing. Clients ([`client`]) send REST, gRPC or etcd requests to all nodes and record
 //! their operations. The [`cluster`] is then healed, and [`checks`] verifies that it is available, that its replicas
-//! are equal, and that the history satisfies all guarantees. [`chains`] checks TamperLock, and [`gaps`] measures write
-//! pauses.
+//! are equal, and that the history satisfies all guarantees. [`chains`] checks TamperLock, [`gaps`] measures write
+//! pauses, and [`outages`] compares the status with what the groups did.
 //!
 //! Invariant: only processes that a [`cluster::TestCluster`] has started are signalled, and none outlives it.
 
@@ -22,6 +22,7 @@ pub mod fault;
 mod features;
 pub mod gaps;
 pub mod inject;
+pub mod outages;
 mod partitions;
 mod past_reads;
 pub mod programs;

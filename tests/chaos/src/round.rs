@@ -12,7 +12,7 @@ use crate::programs::Programs;
 use crate::results::RoundResult;
 use crate::schedule::Schedule;
 use crate::workload::{DEFAULT_CLIENTS, PlantedFault, Workload, open_bank, read_all, run_client};
-use crate::{bulk, byzantine, past_reads, seals};
+use crate::{bulk, byzantine, outages, past_reads, seals};
 use futures::future::join_all;
 use mareedb_history::Random;
 use mareedb_history::{Consistency, History, Recorder};
@@ -173,14 +173,18 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         }
         workload.stop();
     };
-    let ((), heads) = tokio::join!(load, Heads::watch(cluster, plan.load));
+    let probes = outages::watch(cluster, &workload, &acks, root.fork("probes", 0));
+    let ((), heads, outages) = tokio::join!(load, Heads::watch(cluster, plan.load), Box::pin(probes));
     let mut injected_faults: Vec<InjectedFault> = Vec::new();
     for injection_task in injecting {
         injected_faults.extend(injection_task.await.map_err(|error| error.to_string())?);
     }
     let end_ms = acks.now_ms().min(load_ms);
     programs.stop().await;
-    let mut findings = Vec::new();
+    let healthy = cluster.take_healthy_statuses(acks.started());
+    // Release 0.4 does not keep HEALTH-1.
+    let mut findings =
+        Vec::from_iter(outages::check_statuses(&outages, &healthy, &schedule).filter(|_| old_release.is_none()));
     if byzantine_behaviour.is_some() {
         findings.extend(byzantine::check_progress(cluster, &label).await.err());
     }
@@ -256,7 +260,9 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     let mut line = RoundResult::new(plan, cluster.count(), &schedule, &injected_faults);
     line.features = cluster.feature_names();
     // The restarts of an upgrade overlap the faults, so no pause can be attributed to one fault.
-    for (at, gap_ms) in acks.gaps(&injected_faults, end_ms).into_iter().filter(|_| old_release.is_none()) {
+    for (at, gap_ms) in
+        acks.gaps(&injected_faults, &outages, &healthy, end_ms).into_iter().filter(|_| old_release.is_none())
+    {
         line.add_gap(injected_faults[at].kind, gap_ms);
         // With Byzantine nodes, any further fault exceeds what the cluster tolerates, so pauses are expected.
         findings.extend(checks::check_gap(&injected_faults[at], gap_ms).filter(|_| byzantine_behaviour.is_none()));

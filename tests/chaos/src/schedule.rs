@@ -2,7 +2,7 @@
 //!
 //! The cluster's state when a fault occurs, such as which node is the leader, is not reproducible.
 
-use crate::fault::{Fault, Scope};
+use crate::fault::{Fault, LONG_MS, Scope};
 use mareedb_history::Random;
 use serde::{Serialize, Serializer};
 
@@ -12,6 +12,10 @@ const FIRST_MS: u64 = 300;
 /// later faults would hit a cluster that serves no load.
 const STORM_MS: u64 = 8_000;
 const STORM_PERIOD_MS: u64 = 20_000;
+/// The share of long faults among those that can be long. A storm has none, because they would fill its pauses.
+const LONG_PERCENT: u64 = 33;
+/// The additional pause after a long fault, in which its victims catch up.
+const CATCH_UP_MS: u64 = 2_000;
 
 /// Selects the target node of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -39,6 +43,19 @@ pub struct Injection {
     pub place: NodeSelector,
     /// Seed of the fault's own random choices.
     pub salt: u64,
+}
+
+impl Injection {
+    /// Sometimes makes the fault a long one, if that fits into the load. Returns whether it did.
+    fn lengthen(&mut self, load_ms: u64) -> bool {
+        let mut random = Random::new(self.salt).fork("long", 0);
+        let for_ms = random.between(LONG_MS);
+        let is_long = self.fault.can_be_long() && random.percent(LONG_PERCENT) && self.at_ms + for_ms + 200 <= load_ms;
+        if is_long {
+            self.for_ms = for_ms;
+        }
+        is_long
+    }
 }
 
 fn name<S: Serializer>(fault: &&'static Fault, to: S) -> Result<S::Ok, S::Error> {
@@ -78,7 +95,8 @@ impl Schedule {
         let mut injections = Vec::new();
         let mut at_ms = FIRST_MS;
         while !faults.is_empty() {
-            let first = pick_fault(&mut random, faults, nodes, at_ms);
+            let mut first = pick_fault(&mut random, faults, nodes, at_ms);
+            let is_long = manner != Pattern::Storm && first.lengthen(load_ms);
             if first.at_ms + first.for_ms + 200 > load_ms {
                 // The schedule ends at the first fault that no longer fits.
                 break;
@@ -102,7 +120,7 @@ impl Schedule {
                 Pattern::Storm => (at_ms + pause_ms).next_multiple_of(STORM_PERIOD_MS),
                 Pattern::Alone | Pattern::Pairs => {
                     let second = injections.last().map_or(0, |last| last.at_ms + last.for_ms);
-                    ends_ms.max(second) + pause_ms
+                    ends_ms.max(second) + pause_ms + if is_long { CATCH_UP_MS } else { 0 }
                 }
             };
             injections.push(first);
@@ -157,7 +175,7 @@ mod tests {
     fn every_fault_ends_before_clients_stop_and_every_kind_is_scheduled() {
         let mut scheduled = std::collections::BTreeSet::new();
         for seed in 0..400 {
-            let schedule = Schedule::new(seed, 5, 10_000, &parse_list("all").unwrap());
+            let schedule = Schedule::new(seed, 5, 30_000, &parse_list("all").unwrap());
             assert!(!schedule.injections.is_empty(), "seed {seed}");
             for injection in &schedule.injections {
                 scheduled.insert(injection.fault.name);
@@ -166,6 +184,23 @@ mod tests {
             assert!(schedule.injections.is_sorted_by_key(|injection| injection.at_ms));
         }
         assert_eq!(scheduled.len(), crate::fault::FAULTS.len());
+    }
+
+    /// A fault that always ends before a limit cannot show that the limit is exceeded.
+    #[test]
+    fn each_lasting_fault_sometimes_outlasts_the_limits_on_its_own() {
+        let all = parse_list("all").unwrap();
+        let schedules = (0..2_000).map(|seed| Schedule::new(seed, 3, 30_000, &all));
+        let alone = schedules.filter(|schedule| schedule.manner == Pattern::Alone).flat_map(|it| it.injections);
+        let long: Vec<&str> = alone.filter(|it| it.for_ms > 6_000).map(|it| it.fault.name).collect();
+        // The supervisor ends the first three after a second. The others keep a node down as `node-kill` does, freeze it
+        // as `node-freeze` does, or only delay the next step of the fault.
+        let exempt =
+            ["stop-", "loop-", "ring-", "all-kill", "node-stop", "io-fail", "data-", "form-", "member-", "partition-"];
+        for fault in all.iter().filter(|fault| fault.duration_ms.1 > 0) {
+            let is_exempt = exempt.iter().any(|prefix| fault.name.starts_with(prefix));
+            assert_ne!(is_exempt, long.contains(&fault.name), "{}", fault.name);
+        }
     }
 
     #[test]

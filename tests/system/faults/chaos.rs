@@ -166,6 +166,16 @@ async fn tampered_replicas_are_detected_reported_and_healed() {
     }
 }
 
+/// The runner checks this with the statuses that it polls.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs in ./test --long"]
+async fn health_1_holds_while_no_node_applies() {
+    let plan = Plan { load: Duration::from_secs(12), rate: 100, ..plan(1, "apply-freeze", PlantedFault::None) };
+    let Round { findings, line, .. } = rounds(&[plan]).await.remove(0);
+    assert!(findings.is_empty(), "{findings:#?}");
+    assert_eq!(line.faults.get("apply-freeze"), Some(&1), "{line:?}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_write_is_detected() {
     let plan = Plan {

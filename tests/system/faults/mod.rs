@@ -6,4 +6,5 @@ mod consensus_threads;
 mod disk;
 mod kills;
 mod pauses;
+mod progress;
 mod threads;

@@ -66,7 +66,7 @@ async fn restart_exited_nodes(cluster: Arc<TestCluster>) {
 }
 
 /// Tracks the leader of the latest term that any node reports, and checks that all nodes agree on each term's leader
-/// (RAFT-1).
+/// (RAFT-1). Also records when they report a healthy cluster.
 async fn watch_leaders(cluster: Arc<TestCluster>) {
     let mut leaders = Leaders::default();
     loop {
@@ -76,7 +76,13 @@ async fn watch_leaders(cluster: Arc<TestCluster>) {
         let requests: Vec<_> = (0..cluster.count())
             .map(|at| {
                 let cluster = cluster.clone();
-                tokio::spawn(async move { cluster.get_json(at, "/v1/cluster").await })
+                tokio::spawn(async move {
+                    let (requested, status) = (Instant::now(), cluster.get_json(at, "/v1/cluster").await?);
+                    if status["verdict"] == "healthy" {
+                        cluster.healthy.lock().push((at, requested, Instant::now()));
+                    }
+                    Some(status)
+                })
             })
             .collect();
         let mut latest = None;

@@ -15,6 +15,7 @@ use crate::bulk::{self, Bulk};
 use crate::byzantine;
 use crate::checks::{Finding, HEAL_TIMEOUT};
 use crate::client::{Api, Target};
+use crate::outages::HealthyStatus;
 use files::{FilesGuard, FilesLock};
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options, Placement};
 use mareedb_testbed::directory::{self, RunDirectory};
@@ -112,6 +113,8 @@ pub struct TestCluster {
     is_upgraded: AtomicBool,
     slots: Vec<NodeSlot>,
     leader: AtomicUsize,
+    /// The node, and the times of the request and the response, of each status with the verdict `healthy`.
+    healthy: parking_lot::Mutex<Vec<(usize, Instant, Instant)>>,
     exits: Mutex<Vec<Exit>>,
     findings: Mutex<Vec<Finding>>,
     /// The nodes' disks, which must be dropped after the nodes.
@@ -228,6 +231,7 @@ impl TestCluster {
             is_upgraded: AtomicBool::new(false),
             slots,
             leader: AtomicUsize::new(0),
+            healthy: parking_lot::Mutex::default(),
             exits: Mutex::default(),
             findings: Mutex::default(),
             disks,
@@ -391,6 +395,15 @@ impl TestCluster {
         std::mem::take(&mut *self.findings.lock().expect("the mutex is not poisoned"))
     }
 
+    /// Returns the healthy statuses since the last call that were requested after `started`, which their times refer to.
+    pub(crate) fn take_healthy_statuses(&self, started: Instant) -> Vec<HealthyStatus> {
+        let ms = |at: Instant| u64::try_from(at.checked_duration_since(started)?.as_millis()).ok();
+        let status = |(node, requested, received)| {
+            Some(HealthyStatus { node, requested_ms: ms(requested)?, received_ms: ms(received)? })
+        };
+        self.healthy.lock().drain(..).filter_map(status).collect()
+    }
+
     /// Returns the node exits since the last call.
     pub fn take_exits(&self) -> Vec<Exit> {
         std::mem::take(&mut *self.exits.lock().expect("the mutex is not poisoned"))
@@ -440,7 +453,7 @@ impl TestCluster {
                 node.signal_daemon(daemon, Signal::SIGCONT);
             }
             node.signal(Signal::SIGCONT);
-            for request in ["faults", "clock", byzantine::FILE] {
+            for request in ["faults", "stuck", "clock", byzantine::FILE] {
                 // The file is missing if no fault was requested.
                 let _ = std::fs::remove_file(node.data.join(request));
             }

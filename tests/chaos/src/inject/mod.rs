@@ -125,6 +125,8 @@ pub async fn inject(
         Action::FailWrite => fault.fail_write().await,
         Action::TearWrite => fault.kill_at_write("tear").await,
         Action::LoseWrite => fault.kill_at_write("lose").await,
+        Action::StallApply => fault.stall_apply().await,
+        Action::FreezeApply => fault.block_applies(&Vec::from_iter(0..cluster.count()), "all").await,
         Action::JumpClock => fault.jump_clock().await,
         Action::CorruptRing => fault.corrupt_ring().await,
         Action::FillRing => fault.fill_ring().await,

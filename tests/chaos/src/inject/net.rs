@@ -13,13 +13,16 @@ impl ActiveFault<'_> {
             return None;
         }
         let at = self.node;
+        // With three replicas on five nodes, each side can have the majority of some groups.
+        let may_divide_groups = self.cluster.has_partitions && count > 4;
         match action {
             Action::Halves => {
                 // Isolate a minority that includes the target node.
                 let size = 1 + self.random.below((count as u64 - 1) / 2);
                 let size = usize::try_from(size).expect("a node count fits in usize");
                 let inside: Vec<usize> = (0..size).map(|step| (at + step) % count).collect();
-                self.isolate(switch, &inside).await
+                let victims = self.isolate(switch, &inside).await;
+                if size > 1 && may_divide_groups { Some(u64::MAX) } else { victims }
             }
             Action::IsolateLeader => self.isolate(switch, &[self.cluster.leader()]).await,
             Action::OneWay => {
@@ -35,6 +38,7 @@ impl ActiveFault<'_> {
                 self.change_links(switch, &links, |link| link.cut = true, |link| link.cut = false).await;
                 Some(victims)
             }
+            Action::CutLink => self.cut_link(switch).await,
             Action::Bridge => {
                 let half = (count - 1) / 2;
                 let side = |step: usize| (at + 1 + step) % count;
@@ -46,7 +50,7 @@ impl ActiveFault<'_> {
                     }
                 }
                 self.change_links(switch, &links, |link| link.cut = true, |link| link.cut = false).await;
-                Some(((1 << count) - 1) & !Self::node_bit(at))
+                Some(if may_divide_groups { u64::MAX } else { !Self::node_bit(at) })
             }
             Action::Flap => {
                 let end = Instant::now() + self.duration;
@@ -128,6 +132,16 @@ impl ActiveFault<'_> {
             }
             _ => unreachable!("{action:?} is not a network fault"),
         }
+    }
+
+    /// Cuts the link between the target and the meta group's leader, or another node if the target is that leader.
+    async fn cut_link(&self, switch: &Switch) -> Option<u64> {
+        let (at, names) = (self.node, self.cluster.names());
+        let status = self.cluster.get_json(at, "/v1/cluster").await.unwrap_or_default();
+        let leader = names.iter().position(|name| status["leader"] == **name);
+        let other = leader.filter(|leader| *leader != at).unwrap_or((at + 1) % names.len());
+        self.change_links(switch, &[(at, other), (other, at)], |link| link.cut = true, |link| link.cut = false).await;
+        Some(Self::node_bit(at) | Self::node_bit(other))
     }
 
     /// Isolates the nodes in `inside` from the others.

@@ -1,11 +1,13 @@
 //! Faults that the server injects itself when a file in its data directory requests them. They affect the log
-//! (storaged/src/io/faults.rs) and the wall clock (consensusd/src/clock.rs).
+//! (storaged/src/io/faults.rs), the apply threads (storaged/src/hangs/injected.rs) and the wall clock
+//! (consensusd/src/clock.rs).
 
 use super::ActiveFault;
 use crate::cluster::TestCluster;
+use mareedb_testbed::http::json_u64;
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use tokio::task::block_in_place;
 
 /// The marker file that storaged writes when the fault has prevented it from creating a segment.
@@ -91,6 +93,33 @@ impl ActiveFault<'_> {
         cluster.release(at);
         self.await_serving(&[at]).await;
         (requested && exited).then_some(Self::node_bit(at))
+    }
+
+    /// Blocks the target's applies of one group that it leads, or else those of all groups.
+    pub(super) async fn stall_apply(&mut self) -> Option<u64> {
+        let status = self.cluster.get_json(self.node, "/v1/cluster").await.unwrap_or_default();
+        let groups = status["groups"].as_array().into_iter().flatten();
+        let led = Vec::from_iter(
+            groups.filter(|it| it["leader"] == status["observed_by"]).filter_map(|it| json_u64(&it["id"])),
+        );
+        let group =
+            if led.is_empty() || self.random.percent(50) { "all".into() } else { self.random.pick(&led).to_string() };
+        self.block_applies(&[self.node], &group).await
+    }
+
+    /// Blocks the applies of a group, or of `all`, on these nodes. The request expires by itself, because another fault
+    /// may have moved its file by the end.
+    pub(super) async fn block_applies(&self, nodes: &[usize], group: &str) -> Option<u64> {
+        let until_ms = (SystemTime::UNIX_EPOCH.elapsed().ok()? + self.duration).as_millis();
+        let mut victims = 0;
+        for at in nodes {
+            let data = self.cluster.node(*at).data.clone();
+            if request(&data, "stuck", &format!("{group} {until_ms}")) {
+                victims |= Self::node_bit(*at);
+            }
+        }
+        self.wait_for_end().await;
+        (victims != 0).then_some(victims)
     }
 
     /// Steps a node's wall clock, usually by a small amount, and restores it when the fault ends.

@@ -242,7 +242,7 @@ mod tests {
     #[test]
     fn overlapping_faults_have_no_gap() {
         let acks = acks(&[&[10, 20]]);
-        assert_eq!(acks.gaps(&[fault(0, 10, &[], &[], 1000), fault(0, 900, 2000)], 9000), []);
+        assert_eq!(acks.gaps(&[fault(0, 10, 1000), fault(0, 900, 2000)], &[], &[], 9000), []);
         // A fault that hits all nodes has no gap, either.
         assert_eq!(acks.gaps(&[fault(1, 10, 20)], &[], &[], 9000), []);
     }

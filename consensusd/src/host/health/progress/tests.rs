@@ -87,6 +87,20 @@ fn live_23_no_node_yields_to_peers_that_are_as_slow() {
 }
 
 #[test]
+fn live_23_no_node_yields_for_entries_that_take_ten_seconds_everywhere() {
+    let out_of_step = |node: u64, ms: u64| waiting(GROUP, Stage::Apply, (ms + 3_500 * node) / 10_000);
+    assert_eq!(Nodes::new().run(60_000, out_of_step), [None; 3]);
+    let leader_needs = |leader_ms: u64| {
+        let end_ms = move |node: u64| if node == 1 { leader_ms } else { 10_000 };
+        let backlogs = |node, ms| if ms < end_ms(node) { waiting(GROUP, Stage::Apply, 7) } else { Vec::new() };
+        Nodes::new().run(20_000, backlogs)
+    };
+    assert_eq!(leader_needs(11_000), [None; 3]);
+    // A leader that remains stuck is still replaced within the limit of LIVE-2.
+    assert!(matches!(leader_needs(u64::MAX), [Some(..12_000), None, None]));
+}
+
+#[test]
 fn live_23_no_node_yields_for_tickets_that_the_meta_group_cannot_issue() {
     let slow_issuer = |node, _| match node {
         1 => [waiting(META_GROUP, Stage::Commit, 7), waiting(META_GROUP, Stage::Ticket, 7)].concat(),

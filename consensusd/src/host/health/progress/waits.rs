@@ -8,16 +8,18 @@ use std::collections::BTreeMap;
 
 /// Shorter waits are not reported, so the report of a node without problems lists none.
 const REPORTED_MS_MIN: u64 = 200;
-/// The most that is remembered of a wait that has ended, so that a node can soon take over after its own stall.
-const REMEMBERED_MS_MAX: u64 = 3_000;
+/// The most that is remembered of a wait that has ended. The longest entry takes this long to apply.
+const REMEMBERED_MS_MAX: u64 = 10_000;
+/// While nothing waits, a longer memory fades quickly, so that a node can soon take over after its own stall.
+const LINGERING_MS: u64 = 3_000;
 
 #[derive(Default)]
 struct Wait {
     /// [`Backlog::done`] at the last update, if there was a backlog.
     done: Option<u64>,
     ms: u64,
-    /// The longest recent wait, which fades at half the speed of time. Without it, a replica that is just as slow as
-    /// the others would seem fast between two long entries.
+    /// The longest recent wait, which fades with time. Without it, a replica that is just as slow as the others would
+    /// seem fast between two long entries.
     recent_ms: u64,
 }
 
@@ -35,7 +37,8 @@ impl Waits {
             let done = current.get(key).copied();
             let is_unchanged = std::mem::replace(&mut wait.done, done) == done && done.is_some();
             wait.ms = if is_unchanged { wait.ms + step_ms } else { 0 };
-            wait.recent_ms = wait.recent_ms.min(REMEMBERED_MS_MAX).saturating_sub(step_ms / 2).max(wait.ms);
+            let faded_ms = if wait.ms == 0 && wait.recent_ms > LINGERING_MS { 4 * step_ms } else { step_ms / 2 };
+            wait.recent_ms = wait.recent_ms.min(REMEMBERED_MS_MAX).saturating_sub(faded_ms).max(wait.ms);
             done.is_some() || wait.recent_ms > 0
         });
     }

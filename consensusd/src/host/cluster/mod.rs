@@ -263,6 +263,7 @@ impl Cluster {
             },
             partitions_max: self.io.config.limits.partitions_max(),
             obstacles: self.obstacles.clone(),
+            progress: None,
         })
     }
 

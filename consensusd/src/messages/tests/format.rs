@@ -3,7 +3,7 @@
 
 use crate::bootstrap::{Identity, Message};
 use crate::members::{InitialCluster, Member, NodeInfo};
-use crate::messages::node_report::{NodePlacement, NodeReport};
+use crate::messages::node_report::{NodePlacement, NodeProgress, NodeReport, Wait};
 use crate::messages::raft::{
     AppendError, AppendRequest, AppendResponse, Body, Entry, Membership, ReplicaLocation, TransferError, VoteRequest,
     VoteResponse,
@@ -17,6 +17,7 @@ use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::stable::hello::Reason;
 use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::stable::members::Obstacles;
+use mareedb_ipc::wire::stable::stage::Stage;
 use mareedb_ipc::wire::stable::tamperlock::{
     Difference, Head, IntegrityStatus, OperatorOrder, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark,
     SignedHead,
@@ -228,6 +229,7 @@ fn frames() {
         placement: NodePlacement::default(),
         partitions_max: None,
         obstacles: Obstacles::default(),
+        progress: None,
     };
     let placed =
         NodeReport { placement: NodePlacement { zone: Some("z".into()), is_evacuating: true }, ..report.clone() };
@@ -235,7 +237,19 @@ fn frames() {
     assert_eq!(NodeReport::decode(&placed.encode()).unwrap(), placed);
     let obstacles = Obstacles { lacks_space: vec![GroupId(1)], abstains: vec![GroupId(2)], awaited: vec![NodeId(3)] };
     let hindered = NodeReport { obstacles, ..report.clone() };
-    assert_eq!(hindered.encode(), [&report.encode()[..], &hex("00 00 0101 0102 0103")].concat());
+    assert_eq!(hindered.encode(), [&report.encode()[..], &hex("00 00 00 0101 0102 0103 00")].concat());
+    let waits = [Stage::Ticket, Stage::Commit, Stage::Apply].map(|stage| Wait {
+        group: GroupId(4),
+        stage,
+        ms: 5,
+        recent_ms: 6,
+    });
+    let (heard, reached) = (vec![NodeId(7), NodeId(8)], vec![NodeId(7)]);
+    let progress = Some(NodeProgress { waits: waits.into(), heard, reached, is_on_probation: true });
+    let waiting = NodeReport { progress, ..report.clone() };
+    let appended = hex("00 00 00 000000 01 03 04000506 04010506 04020506 020708 0107 01");
+    assert_eq!(waiting.encode(), [&report.encode()[..], &appended].concat());
+    assert_eq!(NodeReport::decode(&waiting.encode()).unwrap(), waiting);
     assert_encodings(vec![
         (Frame::Ping { run: 1, report: None }, "000100"),
         (Frame::Ping { run: 1, report: Some(LeaderReport { term: 2, lags: vec![(NodeId(3), 4)] }) }, "00010102010304"),
@@ -252,7 +266,7 @@ fn frames() {
         (Frame::Report(report.encode()), "070a016b0101010104050100"),
     ]);
     let limited = NodeReport { partitions_max: Some(300), ..report.clone() };
-    assert_eq!(limited.encode(), [&report.encode()[..], &hex("00 00 ac02")].concat());
+    assert_eq!(limited.encode(), [&report.encode()[..], &hex("00 00 01ac02 000000 00")].concat());
     let newer = [&limited.encode()[..], b"more"].concat();
     assert_eq!(NodeReport::decode(&newer).unwrap(), limited);
 }

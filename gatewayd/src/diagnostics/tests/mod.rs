@@ -2,6 +2,7 @@ mod chains;
 mod etcd;
 mod placement;
 mod quorum;
+mod stalls;
 
 use super::findings::slow_link;
 use super::*;

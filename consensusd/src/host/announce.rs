@@ -230,6 +230,8 @@ pub(super) fn build_view(
         ready: raft.is_some_and(|raft| are_serving(cluster, raft.groups(), tamperlock)),
         quarantine: tamperlock.any_quarantine().map(|it| it.cause.to_string()),
         quarantined: tamperlock.quarantined(),
+        clock_offsets: health.clocks.offsets(),
+        wall_ms: io.clock.wall_ms(),
         round_trips: health.clocks.round_trips(),
         heartbeat_ms: io.config.cluster.heartbeat_interval_ms(),
         lease_ms: io.config.cluster.election_timeout_max_ms,

@@ -144,22 +144,18 @@ impl Replica {
         if started.is_returning {
             election_cause.set_campaign(Cause::HandOver(node));
         }
+        let first_entry = FirstEntry {
+            group: started.route.group,
+            node,
+            rules: Mutex::new(rules),
+            election_cause: election_cause.clone(),
+        };
+        let (raft, rpc) = (started.raft.clone(), started.rpc.clone());
+        let proposals =
+            Proposals::new(raft.clone(), started.link.clone(), rpc.clone(), replies.clone(), clock, pacer, first_entry);
         let replica = Replica(Arc::new(Shared {
-            proposals: Proposals::new(
-                started.raft.clone(),
-                started.link.clone(),
-                started.rpc.clone(),
-                replies.clone(),
-                clock,
-                pacer,
-                FirstEntry {
-                    group: started.route.group,
-                    node,
-                    rules: Mutex::new(rules),
-                    election_cause: election_cause.clone(),
-                },
-            ),
-            reads: Reads::new(started.raft.clone(), started.route, started.rpc.clone(), replies.clone()),
+            reads: Reads::new(raft, started.route, rpc, replies.clone(), proposals.pending()),
+            proposals,
             replies,
             issuer: Issuer::default(),
             commits: Commits::default(),

@@ -1,7 +1,9 @@
 //! Read indexes for linearizable reads. One round of requests to the voters serves all calls that were waiting when it
-//! started (LIN-1). Reads never rely on a lease or on responses to appends (RAFT-4).
+//! started (LIN-1). Reads never rely on a lease or on responses to appends (RAFT-4). Once the keys are split, they
+//! also wait for the batches that may get revisions below one that a client has seen (LIN-5).
 
 use super::rounds::Rounds;
+use super::tickets::pending::PendingBatches;
 use crate::gateway_replies::{Call, GatewayReplies};
 use crate::messages::raft::VoteRequest;
 use crate::raft::Raft;
@@ -9,6 +11,7 @@ use crate::rpc::PeerRpc;
 use crate::rpc::frame::{Request, Response, Route};
 use crate::rpc::round_trips::Distance;
 use crate::rt;
+use futures::future::try_join;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
@@ -31,27 +34,42 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 pub struct Reads {
     /// Each round returns a read index, with the term in which this replica was confirmed as the leader.
     rounds: Rounds<LogPosition>,
+    /// The rounds for reads that find batches pending. Their index also covers those.
+    rounds_after_batches: Rounds<LogPosition>,
+    pending: PendingBatches,
     replies: Arc<GatewayReplies>,
 }
 
 impl Reads {
     /// Creates the read queue of a group. `route` identifies the group and, as `to`, this replica.
-    pub fn new(raft: Raft, route: Route, rpc: Arc<PeerRpc>, replies: Arc<GatewayReplies>) -> Reads {
+    pub(super) fn new(
+        raft: Raft,
+        route: Route,
+        rpc: Arc<PeerRpc>,
+        replies: Arc<GatewayReplies>,
+        pending: PendingBatches,
+    ) -> Reads {
         let voters = Arc::new(Voters::new(raft, route, rpc.clone()));
+        let shared = (voters.clone(), pending.clone());
+        let rounds_after_batches = Rounds::new(rpc.clone(), Distance::Local, move || {
+            let (voters, pending) = shared.clone();
+            async move { voters.index_after(&pending).await }.boxed()
+        });
         let round = move || {
             let voters = voters.clone();
             async move { voters.index().await }.boxed()
         };
-        Reads { rounds: Rounds::new(rpc, Distance::Local, round), replies }
+        Reads { rounds: Rounds::new(rpc, Distance::Local, round), rounds_after_batches, pending, replies }
     }
 
     /// Queues a call for the next round.
     pub fn add(&self, call: Call) {
         let replies = self.replies.clone();
-        self.rounds.add(move |result| replies.read_index(call, result.map(|at| at.index)));
+        let rounds = if self.pending.on_read() { &self.rounds_after_batches } else { &self.rounds };
+        rounds.add(move |result| replies.read_index(call, result.map(|at| at.index)));
     }
 
-    /// Like [`Reads::add`], but the call fails unless this replica still leads in `term`.
+    /// Queues a call that waits for no batches, and that fails unless this replica still leads in `term`.
     pub(super) fn add_in_term(&self, call: Call, term: u64) {
         let replies = self.replies.clone();
         let index = move |at: LogPosition| (at.term == term).then_some(at.index).ok_or(ConsensusError::NotReady);
@@ -111,6 +129,17 @@ impl Voters {
         planted!(LeaseReads => return Ok(at));
         self.confirm_leadership(at.term).await?;
         Ok(at)
+    }
+
+    /// LIN-5: runs one round while it waits for the pending batches, and returns a read index that covers them. A later
+    /// leader requests its tickets after the round has started, so its batches need not be covered.
+    async fn index_after(&self, pending: &PendingBatches) -> Result<LogPosition, ConsensusError> {
+        let (_, timeout) = self.raft.election_timeout();
+        let completed = rt::timeout(timeout, pending.completed()).map(|it| it.map_err(|_| ConsensusError::NoQuorum));
+        let (confirmed, ()) = try_join(self.index(), completed).await?;
+        // A batch also stops being pending when the term ends, although the next leader may still commit it.
+        let at = self.raft.read_index().await?;
+        (at.term == confirmed.term).then_some(at).ok_or(ConsensusError::NotReady)
     }
 
     /// RAFT-4: confirms that a majority, queried after the reads started, has not voted in a later term. A later leader
@@ -217,7 +246,8 @@ mod tests {
             started.send(index_sender).unwrap();
             async { Ok(LogPosition { term: 1, index: index.await.unwrap() }) }.boxed()
         };
-        let reads = Reads { rounds: Rounds::with_overlap(round, || OVERLAP), replies: replies.clone() };
+        let (rounds, pending) = (Rounds::with_overlap(round, || OVERLAP), PendingBatches::default());
+        let reads = Reads { rounds_after_batches: rounds.clone(), rounds, pending, replies: replies.clone() };
         // Each call arrives while the earlier rounds are in flight. The last one arrives when the round limit is
         // reached.
         let mut in_flight = Vec::new();

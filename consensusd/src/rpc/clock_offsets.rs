@@ -60,6 +60,12 @@ impl Offsets {
         }
     }
 
+    /// Returns the whole seconds by which the clock of the node at `addr` is ahead of `wall_ms`, by its last report.
+    pub fn offset_s(&self, addr: &str, wall_ms: u64, now: u64) -> Option<i64> {
+        let (time_ms, at) = self.0.get(addr)?.time?;
+        Some(time_ms.saturating_add(now.saturating_sub(at)).checked_signed_diff(wall_ms)? / 1_000)
+    }
+
     /// Returns whether most other nodes' clocks are more than `limit_ms` ahead of `wall_ms`. Network delay can only
     /// make them appear less far ahead.
     pub fn is_behind<'a>(

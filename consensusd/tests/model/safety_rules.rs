@@ -325,7 +325,7 @@ fn a_request_for_a_ticket_confirms_the_leader_only_up_to_its_term() {
         }
         matches!(frame, Frame::Request { request: Request::PreVote(_), .. })
     });
-    let reply = network.call(follower, |call| ToConsensus::Ticket { call, above: Revision(0), follows_clock: true });
+    let reply = network.call(follower, |call| ToConsensus::Ticket { call, above: Revision(0) });
     let reply = reply.recv_timeout(TIMEOUT).expect("the follower did not respond");
     assert!(matches!(reply, FromConsensus::Ticket { result: Ok(_), .. }), "{reply:?}");
 
@@ -354,7 +354,7 @@ fn live_1_a_ticket_survives_a_lost_response() {
     let cluster = Cluster::form(&LONG_TIMEOUTS, None);
     let leader = cluster.leader_of_all();
     lose_responses(&cluster, leader, 1, |response| matches!(response, Response::Ticket(_)));
-    let request = |call| ToConsensus::Ticket { call, above: Revision(0), follows_clock: true };
+    let request = |call| ToConsensus::Ticket { call, above: Revision(0) };
     let reply = cluster.network().call((leader + 1) % 3, request).recv_timeout(TIMEOUT).unwrap();
     assert!(matches!(reply, FromConsensus::Ticket { result: Ok(_), .. }), "{reply:?}");
 }

@@ -344,8 +344,8 @@ impl Calls {
     ///
     /// # Errors
     /// See [`ConsensusError`].
-    pub async fn ticket(&self, above: Revision, follows_clock: bool) -> Result<Revision, ConsensusError> {
-        match self.call_consensus(|call| ToConsensus::Ticket { call, above, follows_clock }).await? {
+    pub async fn ticket(&self, above: Revision) -> Result<Revision, ConsensusError> {
+        match self.call_consensus(|call| ToConsensus::Ticket { call, above }).await? {
             (ConsensusReply::Ticket(result), _) => result,
             _ => Err(ConsensusError::NotReady),
         }

@@ -4,6 +4,7 @@
 mod authorize;
 mod await_data;
 mod chain;
+mod cluster_time;
 mod disk_space;
 mod elections;
 pub(crate) mod errors;
@@ -40,7 +41,7 @@ pub(crate) use metadata::if_metadata_is_known;
 pub(crate) use partitions::{PartitionRef, is_outdated, outdated};
 pub(crate) use scan::RangePage;
 pub use staleness::Freshness;
-pub(crate) use tickets::{Closed, TicketTime};
+pub(crate) use tickets::Closed;
 
 use crate::daemons::Calls;
 use crate::limits::admission::{Admission, Kind, Slot};

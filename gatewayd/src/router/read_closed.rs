@@ -2,7 +2,7 @@
 
 use super::read::{APPLY_WAIT, RESPONSE_MARGIN, ReplicaResult, read_timeout};
 use super::trace::Trace;
-use super::{AttemptError, Freshness, Router, TicketTime};
+use super::{AttemptError, Freshness, Router};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::forwarded::{ReadError, ReadRequest, ReadResponse};
@@ -72,7 +72,7 @@ impl Router {
         mut read: ReadRequest,
         deadline: Instant,
     ) -> Result<ReplicaResult, AttemptError> {
-        let ticket = self.take_ticket(TicketTime::Any, deadline).await.map_err(|error| {
+        let ticket = self.take_ticket(deadline).await.map_err(|error| {
             let message = format!("a transaction across partitions holds the key, and {}", error.message);
             AttemptError::Final(ApiError { message, ..error })
         })?;

@@ -132,7 +132,7 @@ impl TestNode {
                 Some(ToConsensus::ReadIndex { call, .. }) => {
                     self.consensus_sends(&FromConsensus::ReadIndex { call, result: Ok(1) });
                 }
-                Some(ToConsensus::Ticket { call, above, .. }) => {
+                Some(ToConsensus::Ticket { call, above }) => {
                     let ticket = mareedb_ipc::wire::stable::ticket::ticket_after(above);
                     self.consensus_sends(&FromConsensus::Ticket { call, result: Ok(ticket) });
                 }
@@ -208,6 +208,7 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
         online: true,
         disk_stalled: false,
         clock_ahead: false,
+        clock_offset_s: Some(0),
         slow_round_trip_ms: None,
         last_contact_ms: None,
         lag_ms: None,

@@ -49,28 +49,19 @@ struct KnownClosed {
     requested_us: u64,
 }
 
-/// How a ticket relates to the time.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TicketTime {
-    /// It only follows the previous ticket. This hardly ever makes the meta group log anything.
-    Any,
-    /// It has reached the current time.
-    Now,
-}
-
 impl Router {
     pub(super) fn highest_ticket(&self) -> Revision {
         Revision(self.tickets.highest.load(Ordering::Relaxed))
     }
 
     /// PART-6: returns a revision above those of all acknowledged writes, and below those of all writes that start
-    /// later.
-    pub(crate) async fn take_ticket(&self, time: TicketTime, deadline: Instant) -> Result<Revision, ApiError> {
+    /// later. It only follows the previous ticket, and no clock (LIN-6).
+    pub(crate) async fn take_ticket(&self, deadline: Instant) -> Result<Revision, ApiError> {
         let leader_wait = LeaderWait::new(self);
         let attempt = || async {
             let ticket = async {
                 self.leader_of(META_GROUP)?;
-                self.calls.ticket(self.highest_seen(), time == TicketTime::Now).await.map_err(consensus_error)
+                self.calls.ticket(self.highest_seen()).await.map_err(consensus_error)
             };
             ticket.await.map_err(|failure| leader_wait.limit(META_GROUP, failure))
         };
@@ -99,7 +90,7 @@ impl Router {
             Ok(())
         };
         self.for_each_partition(ranges, deadline, observe).await?;
-        self.take_ticket(TicketTime::Any, deadline).await
+        self.take_ticket(deadline).await
     }
 
     /// Returns whether all future tickets are known to exceed `revision`. While the meta group is unavailable, this
@@ -125,7 +116,7 @@ impl Router {
             return Ok(true);
         }
         // The ticket exceeds every revision that this node has seen.
-        let ticket = self.take_ticket(TicketTime::Any, deadline).await.map_err(|error| {
+        let ticket = self.take_ticket(deadline).await.map_err(|error| {
             let need = format!("this node needs the meta group to confirm that revision {revision} exists");
             ApiError::new(error.code, format!("{need}: {}", error.message))
         })?;
@@ -148,7 +139,7 @@ impl Router {
     pub(crate) async fn cover_with_ticket(&self, revision: Revision, deadline: Instant) -> Result<(), ApiError> {
         if !self.has_ticket_for(revision, deadline).await {
             self.observe_revision(revision);
-            self.take_ticket(TicketTime::Any, deadline).await?;
+            self.take_ticket(deadline).await?;
         }
         Ok(())
     }
@@ -163,7 +154,7 @@ impl Router {
         if ranges.is_empty() || self.is_down(META_GROUP) {
             return Ok(());
         }
-        let ticket = self.take_ticket(TicketTime::Any, deadline).await?;
+        let ticket = self.take_ticket(deadline).await?;
         self.for_each_partition(ranges, deadline, |partition| self.close(partition.group, ticket, deadline))
             .await
             .map(drop)
@@ -277,10 +268,10 @@ mod tests {
         node.consensus_sends(&FromConsensus::View(Box::new(split_view())));
         let (router, all, hour) = (node.router.clone(), [Default::default()], Duration::from_secs(3_600));
         let close_twice = async {
-            let first = router.take_ticket(TicketTime::Any, later()).await.unwrap();
+            let first = router.take_ticket(later()).await.unwrap();
             let received_us = uptime_us();
             router.close(GroupId(2), first, later()).await.unwrap();
-            let second = router.take_ticket(TicketTime::Any, later()).await.unwrap();
+            let second = router.take_ticket(later()).await.unwrap();
             router.close(GroupId(1), second, later()).await.unwrap();
             (first, received_us)
         };

@@ -70,8 +70,6 @@ pub enum ToConsensus {
         call: u64,
         /// A revision that a partition has issued, and that the ticket must exceed.
         above: Revision,
-        /// Whether the ticket must also exceed the current time.
-        follows_clock: bool,
     },
     /// Closes a revision in a partition that this node is believed to lead, so that all later writes there get higher
     /// ones. The response is [`FromConsensus::ReadIndex`], with an index that covers all writes up to the revision.

@@ -159,6 +159,8 @@ pub struct MemberView {
     pub disk_stalled: bool,
     /// Whether the member's wall clock is ahead of a majority's by more than `cluster.max_clock_offset_ms`.
     pub clock_ahead: bool,
+    /// The whole seconds by which the member's wall clock is ahead of this node's, once it has reported its time.
+    pub clock_offset_s: Option<i64>,
     /// The round-trip time in milliseconds, if it is too long for the heartbeat interval.
     pub slow_round_trip_ms: Option<u64>,
     /// Milliseconds since the member's last message, or `None` if there was none. This is 0 for the local node.

@@ -126,6 +126,18 @@ faults! {
     TicketCached,
     /// A leader ignores the revisions that it has closed when it stamps a write (PART-10).
     FloorIgnored,
+    /// A read index does not wait for the batches that have requested their tickets (LIN-5).
+    ReadSkipsBatches,
+    /// A batch uses a slow ticket although reads have stopped waiting for it (LIN-5).
+    SlowTicketUsed,
+    /// A ticket for a read follows the clock of the node that requests it (LIN-6).
+    FollowerClockUsed,
+    /// A partition holds each transaction of a series as if the earlier ones had no effect (TXN-12).
+    SeriesNotStacked,
+    /// A series commits the transactions that follow a wrong guess (TXN-12).
+    SeriesGuessTrusted,
+    /// A hold passes those that have waited longer (TXN-13).
+    TurnIgnored,
     /// A split completes before a majority holds the child (PART-3).
     SplitEndsEarly,
     /// A node that missed a split creates its replica of the child only after the child's leader has reported (LIVE-4).

@@ -291,6 +291,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
             online: true,
             disk_stalled: false,
             clock_ahead: false,
+            clock_offset_s: Some(-2),
             slow_round_trip_ms: None,
             last_contact_ms: Some(1),
             lag_ms: None,

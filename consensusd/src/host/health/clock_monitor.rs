@@ -37,6 +37,10 @@ impl ClockMonitor {
         self.check.expire();
     }
 
+    pub(crate) fn offsets(&self) -> &Offsets {
+        &self.offsets
+    }
+
     pub(crate) fn round_trips(&self) -> &RoundTrips {
         &self.round_trips
     }

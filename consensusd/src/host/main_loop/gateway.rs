@@ -18,6 +18,7 @@ use mareedb_ipc::wire::stable::partition::PartitionAction;
 use mareedb_ipc::wire::stable::two_phase::TxnId;
 use mareedb_ipc::world::min_level;
 use mareedb_ipc::{Gauge, RingError};
+use mareedb_planted::planted;
 use std::collections::BTreeMap;
 
 impl Host {
@@ -60,9 +61,9 @@ impl Host {
                         None => self.node.io.replies.read_index(call, Err(ConsensusError::NotReady)),
                     }
                 }
-                ToConsensus::Ticket { call, above, follows_clock } => {
+                ToConsensus::Ticket { call, above } => {
                     let call = self.node.io.replies.call(link, call);
-                    let above = if follows_clock { above.max(self.node.io.clock.revision()) } else { above };
+                    planted!(FollowerClockUsed => let above = above.max(self.node.io.clock.revision()));
                     match &self.mode {
                         Mode::Raft(raft) => raft.take_ticket(&self.node.io, call, above),
                         Mode::Bft(_) => self.node.io.replies.ticket(call, Err(ConsensusError::NotReady)),

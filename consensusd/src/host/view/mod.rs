@@ -9,6 +9,7 @@ use crate::partitions::leaders::Leaders;
 use crate::raft::{Leadership, State, Status};
 use crate::replica::Replica;
 use crate::rpc::addresses::Addresses;
+use crate::rpc::clock_offsets::Offsets;
 use crate::rpc::peers::{EntryAges, Peers};
 use crate::rpc::round_trips::RoundTrips;
 use mareedb_ipc::wire::stable::command::LEVEL;
@@ -53,6 +54,10 @@ pub struct Sources<'a> {
     pub disk_stalled: bool,
     /// Whether this node's wall clock is ahead of a majority's.
     pub clock_ahead: bool,
+    /// The times that the other nodes have reported.
+    pub clock_offsets: &'a Offsets,
+    /// This node's wall clock time.
+    pub wall_ms: u64,
     /// Round-trip times to the other nodes.
     pub round_trips: &'a RoundTrips,
     /// The heartbeat interval.
@@ -212,6 +217,7 @@ fn member_view(sources: &Sources<'_>, member: &Member, voters: &[NodeId]) -> Mem
         online: own || sources.peers.is_online(addr, now),
         disk_stalled: if own { sources.disk_stalled } else { sources.peers.is_disk_stalled(addr, now) },
         clock_ahead: if own { sources.clock_ahead } else { sources.peers.is_clock_ahead(addr) },
+        clock_offset_s: if own { Some(0) } else { sources.clock_offsets.offset_s(addr, sources.wall_ms, now) },
         slow_round_trip_ms: sources.round_trips.shortest(addr).filter(|ms| is_slow(*ms, sources.heartbeat_ms)),
         last_contact_ms: if own { Some(0) } else { sources.peers.silence(addr, now) },
         lag_ms: sources.peers.lag(member.id, now).map(|lag| lag.max(sources.leaders.lag(member.id, now).unwrap_or(0))),
@@ -379,6 +385,8 @@ mod tests {
             quarantine: None,
             disk_stalled: own == Stalled,
             clock_ahead: false,
+            clock_offsets: &Offsets::default(),
+            wall_ms: 0,
             round_trips: &RoundTrips::default(),
             heartbeat_ms: 250,
             lease_ms: 1_000,

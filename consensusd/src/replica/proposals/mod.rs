@@ -13,6 +13,7 @@ pub use own_entries::FirstEntry;
 pub use pacer::Pacer;
 
 use super::tickets::long_holds::LongHolds;
+use super::tickets::pending::PendingBatches;
 use super::tickets::stamper::{Stamper, Turn};
 use super::tickets::{self, Tickets};
 use super::write_trace::{Slowest, WriteTracer};
@@ -187,6 +188,11 @@ impl Proposals {
     /// Makes this group's writes take tickets as soon as the keys are split.
     pub fn set_tickets(&self, tickets: Tickets) {
         self.0.stamper.set_tickets(tickets);
+    }
+
+    /// Returns the batches for which reads have to wait.
+    pub(super) fn pending(&self) -> PendingBatches {
+        self.0.stamper.pending().clone()
     }
 
     /// Returns the thread on which the methods that propose must run.

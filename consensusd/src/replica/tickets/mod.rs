@@ -1,7 +1,7 @@
 //! Tickets, which order the revisions of all partitions in real time (ADR 55).
 //!
 //! The meta group's leader issues them (`issuer`), each node requests them for all of its partitions ([`Tickets`]), and
-//! a partition's leader stamps its batches with them (`stamper`, `floor`).
+//! a partition's leader stamps its batches with them (`stamper`, `floor`). Its reads wait for those (`pending`).
 //!
 //! Tickets also deliver the decisions of transactions across partitions (ADR 70). The meta leader makes them (`commits`)
 //! and tracks them (`ledger`), and a partition's leader proposes them (`finishes`, `hold_timer`, `long_holds`).
@@ -13,6 +13,7 @@ pub(super) mod hold_timer;
 pub(super) mod issuer;
 mod ledger;
 pub(super) mod long_holds;
+pub(super) mod pending;
 pub(super) mod stamper;
 #[cfg(test)]
 mod testing;
@@ -164,11 +165,13 @@ fn leader_of(meta: &Replica) -> Option<ReplicaId> {
 
 impl Shared {
     fn next_request(&self) -> TicketRequest {
+        let waiting = self.waiting.lock();
         TicketRequest {
             above: Revision(self.above.load(Ordering::Relaxed)),
-            time: Revision(self.time.load(Ordering::Relaxed)),
+            // LIN-6: only the leaders of partitions make the tickets follow a time.
+            time: Revision(if waiting.is_empty() { 0 } else { self.time.load(Ordering::Relaxed) }),
             // The lowest clock of each partition comes last, and replaces the others.
-            clocks: self.waiting.lock().keys().rev().fold(BTreeMap::new(), |mut clocks, (group, clock)| {
+            clocks: waiting.keys().rev().fold(BTreeMap::new(), |mut clocks, (group, clock)| {
                 clocks.insert(*group, *clock);
                 clocks
             }),

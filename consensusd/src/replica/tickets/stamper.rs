@@ -4,8 +4,10 @@
 use super::Tickets;
 use super::finishes::Finishes;
 use super::floor::{Floor, StampedBatch};
+use super::pending::{Pending, PendingBatches};
 use crate::messages::ticket::Delivery;
 use crate::raft::{Proposed, Raft};
+use crate::rt;
 use crate::storage::holds::AppliedHolds;
 use futures::future::join;
 use mareedb_ipc::wire::stable::command::{Command, needed_ticket};
@@ -24,6 +26,7 @@ pub(in crate::replica) struct Stamper {
     /// Set in the partitions of the native key space.
     tickets: OnceLock<Tickets>,
     floor: Arc<Floor>,
+    pending: PendingBatches,
     finishes: Arc<parking_lot::Mutex<Finishes>>,
     turns: Mutex<()>,
 }
@@ -42,6 +45,7 @@ pub(in crate::replica) struct Turn<'a> {
 pub(in crate::replica) struct InFlight {
     _batch: Option<StampedBatch>,
     _finishes: Option<ProposedFinishes>,
+    pending: Option<Pending>,
 }
 
 /// Has a batch's decisions proposed again, unless they are applied by the time that it is dropped.
@@ -74,8 +78,12 @@ struct Received {
 
 impl Stamper {
     pub(in crate::replica) fn new(group: GroupId, holds: AppliedHolds) -> Stamper {
-        let (floor, finishes) = (Arc::default(), Arc::default());
-        Stamper { group, holds, tickets: OnceLock::new(), floor, finishes, turns: Mutex::default() }
+        let (floor, pending, finishes) = Default::default();
+        Stamper { group, holds, tickets: OnceLock::new(), floor, pending, finishes, turns: Mutex::default() }
+    }
+
+    pub(in crate::replica) fn pending(&self) -> &PendingBatches {
+        &self.pending
     }
 
     pub(in crate::replica) fn set_tickets(&self, tickets: Tickets) {
@@ -108,11 +116,18 @@ impl Stamper {
         raft: &Raft,
         time: Revision,
     ) -> Result<Turn<'_>, ConsensusError> {
-        let (turn, received) = join(self.turn(), self.take_ticket(raft, Revision(0), time)).await;
-        in_same_term(raft, self.stamp(turn, received?))
+        // A ticket takes up to two round trips, and the election timeout is set to several.
+        let patience = rt::sleep(raft.election_timeout().0 / 2);
+        let ticket = self.pending.take_ticket(|| self.take_ticket(raft, Revision(0), time), patience);
+        let (turn, ticket) = join(self.turn(), ticket).await;
+        let (received, pending) = ticket?;
+        let mut turn = self.stamp(turn, received);
+        turn.in_flight.pending = Some(pending);
+        in_same_term(raft, turn)
     }
 
-    /// Takes a ticket above a revision, and only then waits for a turn, so that no batch waits for this ticket.
+    /// Takes a ticket above a revision, and only then waits for a turn, so that no batch waits for this ticket. Reads do
+    /// not wait for it either, so the turn must change only keys that are held.
     pub(in crate::replica) async fn turn_after_ticket(
         &self,
         raft: &Raft,
@@ -152,7 +167,8 @@ impl Stamper {
         let proposed = || ProposedFinishes { last, holds: self.holds.clone(), finishes: self.finishes.clone() };
         let batch = self.floor.stamp(ticket);
         let ticket = Some(Ticket { revision: batch.revision, term, after });
-        let in_flight = InFlight { _batch: Some(batch), _finishes: (!finishes.is_empty()).then(proposed) };
+        let in_flight =
+            InFlight { _batch: Some(batch), _finishes: (!finishes.is_empty()).then(proposed), pending: None };
         Turn { ticket, finishes, in_flight, ..turn }
     }
 

@@ -39,6 +39,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// The polling interval, and so the longest delay before a restore appears in the status.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for which a backup waits for the cluster's time, before it uses this node's.
+const CLUSTER_TIME_WAIT: Duration = Duration::from_millis(1_500);
 
 fn to_bytes(number: u128) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
@@ -222,6 +224,9 @@ impl BackupService {
         if moment.data_bytes == 0 && etcd.is_none_or(|etcd| etcd.data_bytes == 0) {
             self.check_no_data_awaited(etcd_missing, deadline).await?;
         }
+        // A restore derives its revisions from this time. A backup is worth more than an exact one, so it does not fail.
+        let cluster_time = self.router.cluster_time_ms(deadline.min(Instant::now() + CLUSTER_TIME_WAIT)).await;
+        let taken_unix_ms = cluster_time.unwrap_or_else(|_| wall_ms());
         Ok(v1::BackupMoment {
             partitions,
             etcd_missing,
@@ -229,7 +234,7 @@ impl BackupService {
             etcd,
             cluster_id: self.router.cluster_id(),
             revision: moment.revision.0,
-            taken_unix_ms: wall_ms(),
+            taken_unix_ms,
             data_bytes: moment.data_bytes,
             node: self.router.view().map(|view| view.me.name.clone()).unwrap_or_default(),
             id: to_bytes(moment.pin.0),
@@ -314,7 +319,7 @@ impl BackupService {
             self.router.replica_status(ReadConsistency::Linearizable, deadline).await?;
         }
         let policy = self.auth.policy_to_restore(caller, moment.policy.clone(), deadline).await?;
-        let since_ms = wall_ms().saturating_sub(moment.taken_unix_ms);
+        let since_ms = self.router.cluster_time_ms(deadline).await?.saturating_sub(moment.taken_unix_ms);
         let records = request.records.into_iter().map(|record| self.to_record(record, target));
         let step = RestoreStep {
             backup: from_bytes(&moment.id, "the backup's id")?,

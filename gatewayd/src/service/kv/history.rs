@@ -4,10 +4,11 @@ use super::KvService;
 use super::convert::to_change;
 use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::limits::admission::Kind;
-use crate::router::{Authorized, Freshness, ReadKey, unexpected_response};
+use crate::router::{Authorized, Freshness, PartitionRef, ReadKey, unexpected_response};
+use bytes::Bytes;
 use mareedb_api::{ApiError, time, v1};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::Txn;
+use mareedb_ipc::wire::stable::command::{Op, Txn};
 use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::world::wall_ms;
@@ -51,17 +52,18 @@ impl KvService {
         let target = Revision(Revision::from_unix_ms(unix_ms + 1).0 - 1);
         // PART-9: any partition can show that the revision has been issued, and a read closes it in the others.
         let mut partitions = self.router.partitions(b"", b"");
-        let led = partitions.iter().position(|it| self.router.leader_of(it.group).is_ok());
+        let led = partitions.iter().position(|it| !self.router.is_down(it.group));
         let partition = partitions.swap_remove(led.unwrap_or(0));
         let local = self
             .router
             .status_of(&partition, ReadConsistency::Local, deadline.min(Instant::now() + LOCAL_TIMEOUT))
             .await;
-        if local.is_ok_and(|status| status.revision >= target) {
+        let is_issued_elsewhere = self.router.is_partitioned() && self.router.highest_seen() >= target;
+        if is_issued_elsewhere || local.is_ok_and(|status| status.revision >= target) {
             return Ok(target);
         }
         loop {
-            let reached = self.tick(caller, deadline).await.map_err(crate::router::as_read_error)?;
+            let reached = self.tick(caller, &partition, deadline).await.map_err(crate::router::as_read_error)?;
             if reached >= target {
                 return Ok(target);
             }
@@ -73,11 +75,14 @@ impl KvService {
         }
     }
 
-    /// Issues a revision at the current time, with a ticket or else with a transaction that writes nothing.
-    async fn tick(&self, caller: &Caller, deadline: Instant) -> Result<Revision, ApiError> {
+    /// Has a partition issue a revision at its leader's time (LIN-6), with a transaction that writes nothing.
+    async fn tick(&self, caller: &Caller, partition: &PartitionRef, deadline: Instant) -> Result<Revision, ApiError> {
         if self.router.is_partitioned() {
             self.router.allow_keys(caller, "txn", Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
-            return self.router.take_ticket(crate::router::TicketTime::Now, deadline).await;
+            // An empty range selects the partition even after a split, and conflicts with no hold.
+            let key = if partition.is_first() { Bytes::from_static(&[0]) } else { partition.range.start.clone() };
+            let nothing = Txn::from(Op::Count { start: key.clone(), end: key });
+            return Ok(self.execute(Caller::internal(), "txn", nothing, None, None, deadline).await?.revision);
         }
         Ok(self.execute(caller, "txn", Txn::default(), None, None, deadline).await?.revision)
     }

@@ -2,7 +2,7 @@
 //! reaches, but a client may wait for its watch to report that revision (WATCH-7).
 
 use super::feed::WAIT;
-use crate::router::{PartitionRef, Router, TicketTime};
+use crate::router::{PartitionRef, Router};
 use futures::StreamExt;
 use mareedb_ipc::wire::GroupId;
 use parking_lot::Mutex;
@@ -31,7 +31,7 @@ impl IdlePartitions {
             groups.retain(|group| router.leader_of(*group).is_ok());
             // After a failure, the watches still deliver changes, and their partitions are added again.
             if !groups.is_empty()
-                && let Ok(ticket) = router.take_ticket(TicketTime::Any, Instant::now() + WAIT).await
+                && let Ok(ticket) = router.take_ticket(Instant::now() + WAIT).await
             {
                 let close = |group| async move { drop(router.close(group, ticket, Instant::now() + WAIT).await) };
                 futures::stream::iter(groups).for_each_concurrent(CONCURRENCY_MAX, close).await;

@@ -102,7 +102,7 @@ impl Client {
     }
 
     pub(super) async fn take_ticket(&mut self) -> Result<Revision, String> {
-        match self.call(|call| ToConsensus::Ticket { call, above: Revision(0), follows_clock: false }).await {
+        match self.call(|call| ToConsensus::Ticket { call, above: Revision(0) }).await {
             Reply::Received(FromConsensus::Ticket { result: Ok(ticket), .. }) => Ok(ticket),
             _ => {
                 self.try_another_node();

@@ -2,8 +2,8 @@
  * Revisions that follow real time across partitions (ADR 55).
  *
  * Raft is abstracted: a log commits in order, and an entry that a new leader lacks was never appended. Two batches
- * of writes and one list start at arbitrary times, while the meta group and one partition each replace their leader. A
- * restart of consensusd has the same effect as a new leader, because both lose the state that is kept in memory.
+ * of writes, and a list or a get start at arbitrary times, while the meta group and one partition each replace their
+ * leader. A restart of consensusd has the same effect as a new leader, because both lose what is kept in memory.
  *
  * Each FAULT_ macro removes one rule. The checker must find a violation for each of them.
  */
@@ -22,10 +22,20 @@ byte ceiling[2];
 bit term[2];
 byte floor[4];
 byte clock[2];
-chan uncommitted[2] = [2] of { byte, byte };
+chan uncommitted[2] = [2] of { byte, byte, byte };
 #define FLOOR(partition, leader) floor[2 * (partition) + (leader)]
 
-/* For the assertions only: the highest revision that a client can have seen, and the one that the list has read. */
+/*
+ * Sets of batches in partition 0: those that each leader has pending, those whose tickets may still be slow, and those
+ * that the get has passed.
+ */
+byte pending[2], replaceable, passed;
+#define SELF (1 << _pid)
+
+/*
+ * For the assertions only: the highest revision that a client can have seen, and the one up to which the list or the get
+ * has taken a partition to be complete.
+ */
 byte seen;
 byte listed[2];
 
@@ -69,9 +79,21 @@ active [2] proctype write() {
         :: partition = 1
         fi;
         leader = term[partition];
-        seen_before = seen
+        seen_before = seen;
+        pending[leader] = pending[leader] | (partition == 0 -> SELF : 0);
+        replaceable = replaceable | (partition == 0 -> SELF : 0)
     }
+request:
     take_ticket();
+    atomic {
+        replaceable = replaceable & ~SELF;
+#ifndef FAULT_SLOW_TICKET_USED
+        if
+        :: passed & SELF -> passed = passed & ~SELF; goto request
+        :: else
+        fi
+#endif
+    }
 end_deposed:
     atomic {
 #ifdef FAULT_TICKET_CACHED
@@ -84,17 +106,19 @@ end_deposed:
 #ifndef FAULT_FLOOR_IGNORED
         ticket = MAX(ticket, FLOOR(partition, leader));
 #endif
-        uncommitted[partition] ! ticket, seen_before
+        uncommitted[partition] ! ticket, seen_before, SELF
     }
 }
 
 active [2] proctype apply() {
     bit partition = _pid % 2;
-    byte stamp, seen_before, writes;
+    byte stamp, seen_before, batch, writes;
 end_idle:
     do
     :: atomic {
-        uncommitted[partition] ? stamp, seen_before;
+        uncommitted[partition] ? stamp, seen_before, batch;
+        pending[0] = pending[0] & ~batch;
+        pending[1] = pending[1] & ~batch;
         stamp = MAX(stamp, clock[partition]);
         if
         :: writes = 1
@@ -113,15 +137,19 @@ end_idle:
             seen = MAX(seen, clock[partition])
         :: else
         fi;
-        stamp = 0; seen_before = 0; writes = 0
+        stamp = 0; seen_before = 0; batch = 0; writes = 0
     }
     od
 }
 
+/* Only one of the two readers runs, which keeps the search small. */
+bool has_reader;
+
 active proctype list() {
     bit leader, issuer;
     byte partition, ticket, seen_before;
-    seen_before = seen;
+end_unused:
+    atomic { !has_reader -> has_reader = true; seen_before = seen }
     take_ticket();
     /* The revision of a list covers all acknowledged writes. */
     assert(ticket >= seen_before);
@@ -141,10 +169,42 @@ end_deposed:
 #ifndef FAULT_CLOSE_SKIPS_TAIL
             empty(uncommitted[partition]);
 #endif
-            listed[partition] = ticket
+            listed[partition] = MAX(listed[partition], ticket)
         }
     }
     seen = MAX(seen, ticket)
+}
+
+#define INHERITS(batch) ((pending[0] & batch) && uncommitted[0] ?? [_, _, batch])
+
+/* The get takes no ticket, but must include every write up to the revisions that were seen before it started. */
+active proctype get() {
+    bit leader;
+    byte seen_before, awaited;
+end_unused:
+    atomic {
+        !has_reader -> has_reader = true;
+        seen_before = seen;
+        if
+        :: leader = 0
+        :: leader = term[0]
+        fi;
+#ifndef FAULT_GET_SKIPS_BATCHES
+        awaited = pending[leader]
+#endif
+    }
+    /* It may stop waiting for the batches that have no ticket yet. */
+    if
+    :: d_step { passed = awaited & replaceable; awaited = awaited & ~replaceable }
+    :: skip
+    fi;
+end_deposed:
+    /* A new leader's read index covers the entries of its predecessor. */
+    d_step {
+        leader == term[0] && !(awaited & pending[leader]) && !(leader && (INHERITS(1) || INHERITS(2))) ->
+        listed[0] = MAX(listed[0], seen_before);
+        leader = 0; seen_before = 0; awaited = 0
+    }
 }
 
 active proctype replace_meta_leader() {

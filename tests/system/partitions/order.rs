@@ -2,14 +2,20 @@
 
 use super::{are_stable, await_partitions, client_at, run_ok};
 use crate::support::{
-    TIMEOUT, healthy, healthy_three, poll_until, put_file, run, server_with_faults, test_cluster, test_cluster_of,
+    TIMEOUT, TestCluster, healthy, healthy_three, poll_until, put_file, run, server_with_faults, test_cluster,
+    test_cluster_of,
 };
+use futures::future::{join, join_all};
 use mareedb_api::v1;
 use mareedb_client::{Client, Event, prefix};
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::world::wall_ms;
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::json_u64;
 use mareedb_testbed::tls::Protection;
 use nix::sys::signal::Signal;
+use std::cell::Cell;
+use std::collections::BTreeSet;
 use tokio::time::{Instant, timeout};
 
 async fn list_at(client: &Client, prefix: &'static str, revision: u64) -> (u64, Vec<u64>) {
@@ -87,6 +93,66 @@ async fn part_6_revisions_follow_real_time_whatever_the_clocks_say() {
     run_ok(&nodes[1], &["tamperlock", "verify"]);
     let log = std::fs::read_to_string(&nodes[2].log).unwrap();
     assert!(log.lines().any(|line| line.contains("became the leader") && line.contains("partition 2")), "{log}");
+}
+
+/// Splits the keys at "m". The first partition stays with the meta leader, whose index is returned, and the next node
+/// leads the second.
+async fn split_with_two_leaders(testbed: &TestCluster) -> usize {
+    let (nodes, first) = (&testbed.cluster.nodes, testbed.cluster.leader().await.unwrap());
+    run_ok(&nodes[0], &["partition", "split", "m"]);
+    let leaders = [first, (first + 1) % 3].map(|at| nodes[at].name.as_str());
+    for (partition, leader) in ["1", "2"].into_iter().zip(leaders) {
+        run_ok(&nodes[0], &["partition", "move", partition, "--leader", leader]);
+    }
+    let is_placed = |all: &[v1::PartitionStatus]| all.iter().map(|it| it.leader.as_deref()).eq(leaders.map(Some));
+    await_partitions(&nodes[0], "the leaders", |all| are_stable(all) && is_placed(all)).await;
+    first
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lin_5_a_get_includes_every_write_up_to_the_revision_of_an_earlier_list() {
+    let testbed = healthy_three().await;
+    let first = split_with_two_leaders(&testbed).await;
+    let (clients, is_done) = (Vec::from_iter(testbed.cluster.nodes.iter().map(client_at)), Cell::new(false));
+    let write = async {
+        let mut written = BTreeSet::new();
+        while written.len() < 100 {
+            written.insert(clients[(first + 1) % 3].put("z", "1").await.unwrap());
+        }
+        is_done.set(true);
+        written
+    };
+    let read = async |client: &Client| {
+        let mut seen = Vec::new();
+        while !is_done.get() {
+            let (listed, _) = list_at(client, "a", 0).await;
+            seen.push((listed, client.get("z").await.unwrap().map_or(0, |item| item.mod_revision)));
+        }
+        seen
+    };
+    let (written, seen) = Box::pin(join(write, join_all(clients.iter().map(|client| Box::pin(read(client)))))).await;
+    for (listed, got) in seen.into_iter().flatten() {
+        let missed = written.range(got + 1..).next().filter(|revision| **revision <= listed);
+        assert_eq!(missed, None, "LIN-5: a list at {listed} was followed by a get of {got}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lin_6_the_clock_of_a_node_that_leads_nothing_has_no_effect_on_revisions() {
+    let testbed = healthy(test_cluster_of(server_with_faults(), 3, "")).await;
+    let first = split_with_two_leaders(&testbed).await;
+    let (leader, follower) = (&testbed.cluster.nodes[first], &testbed.cluster.nodes[(first + 2) % 3]);
+    client_at(leader).put("a", "1").await.unwrap();
+    // A new process follows its clock until it has compared that with the others.
+    put_file(follower, "clock", "86400000");
+    let killed = follower.signal_daemon("consensusd", Signal::SIGKILL).unwrap();
+    follower.await_restart("consensusd", killed, TIMEOUT).await.unwrap();
+    for _ in 0..3 {
+        let request = v1::RangeRequest { at_unix_ms: wall_ms(), ..Default::default() };
+        assert_eq!(client_at(follower).read_range(request).await.unwrap().list.items.len(), 1);
+    }
+    let written_ms = Revision(client_at(leader).put("a", "2").await.unwrap()).unix_ms();
+    assert!(written_ms.abs_diff(wall_ms()) < 60_000, "LIN-6: {written_ms}");
 }
 
 /// LIN-4

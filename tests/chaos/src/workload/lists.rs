@@ -2,12 +2,14 @@
 //!
 //! The database has no append operation, so a client reads the lists and writes the extended lists if none has changed.
 //!
+//! Lists are also read with gets and ranges, so that the checker orders those with the transactions (LIN-5).
+//!
 //! A transaction stays within a group of lists, and more clients get more groups. A linearizability checker has to
 //! search a whole group at once, which is feasible only with few concurrent transactions.
 
 use super::{LISTS, Object, Worker, malformed, no_effect_yet};
 use crate::client::{Compare, Failure, Reply, Request, Step};
-use mareedb_history::{Call, MicroOp, Response};
+use mareedb_history::{Call, Consistency, MicroOp, Response};
 use std::collections::BTreeMap;
 
 /// Maximum number of attempts per transaction. An attempt fails if a list has changed.
@@ -44,7 +46,9 @@ impl Worker {
                 steps.push(MicroOp::Read { key });
             }
         }
-        self.transact(steps).await
+        let (has_succeeded, number) = (self.transact(steps).await, self.random.below(LISTS) * groups + group);
+        // A get is most likely to miss a write right after its client has seen a new revision.
+        has_succeeded && self.read_list(&self.numbered("l", number)).await
     }
 
     pub(super) async fn read_list(&mut self, list: &str) -> bool {
@@ -60,10 +64,25 @@ impl Worker {
     }
 
     async fn read_only(&mut self, steps: &[MicroOp]) -> Result<Response, Failure> {
+        let consistency = Consistency::Linearizable;
+        let request = match steps {
+            [step] => Request::Get { key: key_of(step).to_owned(), consistency },
+            _ if self.random.percent(50) => Request::Range { prefix: common_prefix(steps).to_owned(), consistency },
+            _ => return self.read_in_txn(steps).await,
+        };
+        let items = match self.client.send(&request, false).await? {
+            Reply::Items(items) => items,
+            other => return Err(malformed(&other)),
+        };
+        let read = steps.iter().map(|step| items.iter().find(|item| item.key == key_of(step)).cloned());
+        to_response(steps, &Vec::from_iter(read), None)
+    }
+
+    async fn read_in_txn(&mut self, steps: &[MicroOp]) -> Result<Response, Failure> {
         let gets = steps.iter().map(|step| Step::Get(key_of(step).to_owned()));
         let request = Request::Txn(Vec::new(), gets.collect());
         match self.client.send(&request, false).await? {
-            Reply::Txn { read, revision, .. } => to_response(steps, &read, revision),
+            Reply::Txn { read, revision, .. } => to_response(steps, &read, Some(revision)),
             other => Err(malformed(&other)),
         }
     }
@@ -75,7 +94,7 @@ impl Worker {
             let keyed = self.pick_keyed();
             let request = Request::Txn(compare, operations);
             match self.client.send(&request, keyed).await? {
-                Reply::Txn { succeeded: true, revision, read } => return to_response(steps, &read, revision),
+                Reply::Txn { succeeded: true, revision, read } => return to_response(steps, &read, Some(revision)),
                 Reply::Txn { .. } => {}
                 other => return Err(malformed(&other)),
             }
@@ -121,7 +140,11 @@ fn plan(steps: &[MicroOp], known: &ListStates) -> (Vec<Compare>, Vec<Step>) {
     (compare.collect(), operations.collect())
 }
 
-fn to_response(steps: &[MicroOp], read: &[Option<crate::client::Item>], revision: u64) -> Result<Response, Failure> {
+fn to_response(
+    steps: &[MicroOp],
+    read: &[Option<crate::client::Item>],
+    revision: Option<u64>,
+) -> Result<Response, Failure> {
     let mut results = Vec::new();
     for (step, read) in steps.iter().zip(read) {
         results.push(match (step, read) {
@@ -133,7 +156,14 @@ fn to_response(steps: &[MicroOp], read: &[Option<crate::client::Item>], revision
     if results.len() != steps.len() {
         return Err(malformed(&read));
     }
-    Ok(Response::Lists { results, revision: Some(revision) })
+    Ok(Response::Lists { results, revision })
+}
+
+/// Returns the longest prefix of the keys of all steps.
+fn common_prefix(steps: &[MicroOp]) -> &str {
+    let first = key_of(&steps[0]);
+    let shared = |step| first.bytes().zip(key_of(step).bytes()).take_while(|(a, b)| a == b).count();
+    &first[..steps.iter().map(shared).min().unwrap_or(0)]
 }
 
 fn key_of(step: &MicroOp) -> &str {

@@ -14,9 +14,11 @@ const STEPS_MAX: usize = 20_000_000;
 const WW: u8 = Kind::Ww as u8;
 const WR: u8 = Kind::Wr as u8;
 const RW: u8 = Kind::Rw as u8;
+const PROCESS: u8 = Kind::Process as u8;
+const REALTIME: u8 = Kind::Realtime as u8;
 
 /// Masks of the time-based edges that a cycle may use, from none to all. A cycle without them is simpler.
-const TIME_MASKS: [u8; 3] = [0, Kind::Process as u8, Kind::Process as u8 | Kind::Realtime as u8];
+const TIME_MASKS: [u8; 4] = [0, PROCESS, PROCESS | REALTIME, PROCESS | REALTIME | Kind::Revision as u8];
 
 /// The transactions of a cycle, each with its edge to the next. The last edge leads back to the first transaction.
 type Cycle = Vec<(Txn, Edge)>;
@@ -24,7 +26,7 @@ type Cycle = Vec<(Txn, Edge)>;
 /// Reports one cycle for each strongly connected component.
 pub(super) fn find(graph: &Graph, operations: &[&Operation], observed: &Observed<'_>, report: &mut Report) {
     let everything: Vec<Txn> = (0..graph.len()).collect();
-    let all = WW | WR | RW | TIME_MASKS[2];
+    let all = WW | WR | RW | TIME_MASKS[3];
     let components = components(graph, &everything, all, |_| true);
     for (count, component) in components.into_iter().enumerate() {
         if count >= KEPT_MAX {
@@ -220,10 +222,11 @@ fn anomaly_name(cycle: &[(Txn, Edge)]) -> String {
         (1, _) => "G-single",
         _ => "G2",
     };
-    let suffix = match (count(Kind::Realtime), count(Kind::Process)) {
-        (0, 0) => "",
-        (0, _) => "-process",
-        _ => "-realtime",
+    let suffix = match (count(Kind::Revision), count(Kind::Realtime), count(Kind::Process)) {
+        (0, 0, 0) => "",
+        (0, 0, _) => "-process",
+        (0, _, _) => "-realtime",
+        _ => "-revision",
     };
     format!("{base}{suffix}")
 }
@@ -244,6 +247,7 @@ fn report_cycle(cycle: &[(Txn, Edge)], operations: &[&Operation], observed: &Obs
                 format!("the same client sent T{to} after T{from} (process)")
             }
             Kind::Realtime => format!("T{to} started after T{from} was acknowledged (realtime)"),
+            Kind::Revision => format!("the revision of T{to} orders it after T{from} (revision)"),
         });
     }
     let explanation = format!("T1 would precede itself: {}", clauses.join("; "));

@@ -1,7 +1,7 @@
 //! The graph of dependencies between transactions.
 
 use super::reads::{List, Observed, Txn};
-use crate::{Operation, Outcome};
+use crate::{Operation, Outcome, Response};
 use std::collections::{BTreeMap, HashMap};
 
 /// The kind of dependency that orders two transactions. The discriminants are bits of a mask.
@@ -17,6 +17,8 @@ pub(super) enum Kind {
     Process = 8,
     /// The later transaction started after the earlier one was acknowledged.
     Realtime = 16,
+    /// The later transaction has a higher revision, or only reads at the earlier one's.
+    Revision = 32,
 }
 
 /// A dependency of one transaction on another.
@@ -25,7 +27,7 @@ pub(super) struct Edge {
     pub(super) to: Txn,
     pub(super) kind: Kind,
     /// The list that implies the dependency. `element` is the element that the later transaction appended, or the last
-    /// one that it read. Both are unused for [`Kind::Process`] and [`Kind::Realtime`].
+    /// one that it read. Both are unused for [`Kind::Process`] and the kinds after it.
     pub(super) list: usize,
     pub(super) element: u64,
 }
@@ -45,6 +47,7 @@ impl Graph {
         }
         add_process_order(operations, observed, &mut pairs);
         add_real_time_order(operations, observed, &mut pairs);
+        add_revision_order(operations, &mut pairs);
         pairs.retain(|(from, edge)| *from != edge.to);
         pairs.sort_by_key(|(from, edge)| (*from, edge.kind, edge.to));
         let mut offsets = vec![0; operations.len() + 1];
@@ -160,5 +163,19 @@ fn add_real_time_order(operations: &[&Operation], observed: &Observed<'_>, pairs
         for (_, from) in frontier.keys() {
             pairs.push((*from, time_edge(txn, Kind::Realtime)));
         }
+    }
+}
+
+/// Adds the order that the revisions in the responses claim. Writes to different partitions may share one, and a get has
+/// none. Transitive edges are omitted.
+fn add_revision_order(operations: &[&Operation], pairs: &mut Vec<(Txn, Edge)>) {
+    let mut places: BTreeMap<(u64, bool), Vec<Txn>> = BTreeMap::new();
+    for (txn, operation) in operations.iter().enumerate() {
+        if let Outcome::Ok(Response::Lists { revision: Some(revision), .. }) = operation.outcome {
+            places.entry((revision, operation.call.is_read())).or_default().push(txn);
+        }
+    }
+    for (earlier, later) in places.values().zip(places.values().skip(1)) {
+        pairs.extend(earlier.iter().flat_map(|from| later.iter().map(|to| (*from, time_edge(*to, Kind::Revision)))));
     }
 }

@@ -6,7 +6,8 @@
 //!
 //! A transaction follows the one that appended the element before its own (`ww`) and those whose elements it read
 //! (`wr`). It precedes those whose elements it did not see (`rw`). It also follows those that were acknowledged before
-//! it started. A dependency cycle is a violation, and is named after the kinds of its edges.
+//! it started, and those with lower revisions. A dependency cycle is a violation, and is named after the kinds of its
+//! edges. A get or a range of lists counts as a transaction that only reads, so the cycles span all three (LIN-5).
 //!
 //! | Anomaly | Meaning |
 //! |---|---|
@@ -23,8 +24,9 @@
 //! | internal | the reads of one transaction contradict each other or its own appends |
 //!
 //! The suffix `-process` means that the cycle relies on the order of one client's transactions. The suffix `-realtime`
-//! means that it relies on the order of non-overlapping transactions of different clients. A transaction with an
-//! unknown outcome counts as committed once a read returns one of its elements.
+//! means that it relies on the order of non-overlapping transactions of different clients. The suffix `-revision`
+//! means that it relies on the order of their revisions. A transaction with an unknown outcome counts as committed once
+//! a read returns one of its elements.
 
 mod cycles;
 mod graph;

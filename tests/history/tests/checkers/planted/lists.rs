@@ -29,6 +29,21 @@ fn lists_g0_writes_that_interleave() {
 }
 
 #[test]
+fn lin_5_a_get_misses_a_write_that_precedes_what_was_seen_of_another_key() {
+    let at = |revision, results| mareedb_history::Response::Lists { results, revision: Some(revision) };
+    let with = |written_at, got: &[u64]| {
+        txns(vec![
+            ok(1, 0, 100, Call::Lists(vec![append("x", 1)]), at(written_at, vec![None])),
+            ok(2, 10, 20, Call::Lists(vec![read("y")]), at(50, vec![Some(Vec::new())])),
+            ok(2, 30, 40, Call::Lists(vec![read("x")]), lists(vec![Some(got.to_vec())])),
+        ])
+    };
+    assert_holds(&with(50, &[1]));
+    assert_holds(&with(51, &[]));
+    assert_finds(&with(50, &[]), "G-single-revision", 3);
+}
+
+#[test]
 fn lists_g1a_and_g1b() {
     let append_twice = |outcome| with_outcome(1, 0, 10, Call::Lists(vec![append("x", 1), append("x", 2)]), outcome);
     let seen = |elements: &[u64]| ok(2, 20, 30, Call::Lists(vec![read("x")]), lists(vec![Some(elements.to_vec())]));

@@ -454,6 +454,8 @@ fn apply(group: &mut Group, upto: LogPosition, results_from: u64, has_old_level:
                     | Command::Commit(_)
                     | Command::Round(_)
                     | Command::Finish { .. }
+                    | Command::HoldSeries(_)
+                    | Command::CommitSeries(_)
                     | Command::WriteAfter { .. }
                     | Command::WriteBy { .. } => Outcome::Unsupported,
                     Command::Lead { .. } => Outcome::Led,

@@ -5,6 +5,7 @@ mod authorize;
 mod await_data;
 mod chain;
 mod cluster_time;
+mod contention;
 mod disk_space;
 mod elections;
 pub(crate) mod errors;
@@ -138,7 +139,7 @@ pub struct Router {
     /// The lowest limit on the elements of an etcd transaction that another member has reported.
     peers_txn_elements: std::sync::atomic::AtomicUsize,
     tickets: tickets::Tickets,
-    retry_queues: two_phase::RetryQueues,
+    contention: contention::Queues,
     lease_turns: lease_ends::Turns,
     pub(crate) checked_leases: crate::auth::CheckedLeases,
 }
@@ -150,6 +151,7 @@ pub(crate) enum Leader {
     Remote(NodeId, String),
 }
 
+#[derive(Clone)]
 pub(crate) enum AttemptError {
     /// Nothing was proposed.
     NotProposed(ErrorCode, String),
@@ -231,7 +233,7 @@ impl Router {
             is_native_filled: false.into(),
             peers_txn_elements: usize::MAX.into(),
             tickets: tickets::Tickets::default(),
-            retry_queues: two_phase::RetryQueues::default(),
+            contention: contention::Queues::default(),
             lease_turns: lease_ends::Turns::default(),
             checked_leases: crate::auth::CheckedLeases::default(),
             config,

@@ -1,6 +1,7 @@
 //! Drives the [`Coordinator`] of a transaction across partitions: sends its commands, and repeats its attempts (ADR
-//! 70).
+//! 70). One that is blocked waits in a [queue](super::contention), which usually makes its next attempt.
 
+use super::contention::{Contender, Turn};
 use super::errors::outcome_error;
 use super::outage::{LeaderWait, TransactionWait};
 use super::trace::Trace;
@@ -21,7 +22,6 @@ use mareedb_ipc::wire::{GroupId, META_GROUP, RandomId, encoded_len};
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
-use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// The time after which a release is given up. The holds of a first attempt have expired by then.
@@ -37,32 +37,11 @@ const _: () = assert!(
     "a transaction may read as much across partitions as within one"
 );
 
-/// Lets this node's blocked transactions retry one at a time and in order of arrival. Otherwise all contenders for a
-/// key would fill its partition's log with attempts, and some would never win. Keys with the same hash share a queue.
-pub(super) struct RetryQueues(Box<[Mutex<()>]>);
-
-impl Default for RetryQueues {
-    fn default() -> RetryQueues {
-        RetryQueues((0..=u8::MAX).map(|_| Mutex::new(())).collect())
-    }
-}
-
-impl RetryQueues {
-    /// Makes `turn` the turn for `key`, unless `deadline` passes first. The caller must have no holds.
-    async fn take_turn<'a>(&'a self, turn: &mut Option<MutexGuard<'a, ()>>, key: &[u8], deadline: Instant) {
-        let queue = &self.0[usize::from(xxhash_rust::xxh3::xxh3_64(key).to_le_bytes()[0])];
-        if !turn.as_ref().is_some_and(|turn| std::ptr::eq(MutexGuard::mutex(turn), queue)) {
-            *turn = None;
-            *turn = timeout_at(deadline, queue.lock()).await.ok();
-        }
-    }
-}
-
-/// A transaction in progress.
-struct Driver<'a> {
+/// A transaction or a series in progress.
+pub(super) struct Driver<'a> {
     router: &'a Router,
-    transaction: &'a Transaction,
-    trace: Trace<'a>,
+    /// The trace of the client's request. A series has none.
+    trace: Option<Trace<'a>>,
     connected_at: ConnectedAt,
     deadline: Instant,
     /// How often the lifetime of the holds has been doubled, because attempts were too slow for it.
@@ -71,13 +50,22 @@ struct Driver<'a> {
 }
 
 /// A command for which no outcome has arrived.
-struct Unanswered {
-    failure: Failure,
+#[derive(Clone)]
+pub(super) struct Unanswered {
+    pub(super) failure: Failure,
     attempt: Attempt,
     error: AttemptError,
     /// Whether the time has run out although the command was proposed, and the group has kept a working leader. So
     /// has the meta group, for whose ticket a hold waits.
     is_slow: bool,
+}
+
+impl Unanswered {
+    /// Returns a commit that is still in flight.
+    pub(super) fn commit() -> Unanswered {
+        let (failure, attempt) = (Failure::OutcomeUnknown, Attempt::Unanswered);
+        Unanswered { failure, attempt, error: AttemptError::Uncertain, is_slow: false }
+    }
 }
 
 /// Releases the holds of an attempt whose request is cancelled, as when its client disconnects. They would otherwise
@@ -95,8 +83,8 @@ impl Drop for ReleaseOnCancel<'_> {
             && let Some(router) = self.router.me.upgrade()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let (id, groups) = (self.id, Vec::from_iter(std::mem::take(&mut self.groups)));
-            runtime.spawn(async move { router.release_holds(id, groups, Instant::now() + RELEASE_TIMEOUT).await });
+            let holds = Vec::from_iter(self.groups.iter().map(|group| (*group, self.id)));
+            runtime.spawn(async move { router.release_holds(holds, Instant::now() + RELEASE_TIMEOUT).await });
         }
     }
 }
@@ -113,21 +101,23 @@ impl Router {
     ) -> Result<TxnResult, ApiError> {
         self.await_metadata(deadline).await?;
         let (home, extent) = (two_phase::home_key(&transaction.txn), two_phase::extent(&transaction.txn));
-        let trace = Trace::start(self, operation, &home);
-        let connected_at = self.pauses.connection();
-        let waits = TransactionWait::new(self);
-        let mut driver = Driver { router: self, transaction, trace, connected_at, deadline, times_late: 0, waits };
+        let trace = Some(Trace::start(self, operation, &home));
+        let mut driver = Driver { trace, ..Driver::new(self, self.pauses.connection(), deadline, 0) };
         let (leader_wait, mut adopters) = (LeaderWait::new(self), BTreeSet::new());
-        let (mut times_blocked, mut turn) = (0, None);
+        let (mut id, mut contender) = (TxnId(RandomId::generate()), Contender::new(self, transaction, &extent));
+        let mut times_blocked = 0;
         loop {
-            let id = TxnId(RandomId::generate());
-            let acquisition = if times_blocked == 0 { Acquisition::Parallel } else { Acquisition::InKeyOrder };
+            id = id.plus(1);
             let partitions = self.partitions_of(&extent);
-            let (end, unanswered) = tokio::select! {
-                biased;
-                ended = driver.attempt(id, &partitions, acquisition) => ended?,
-                never = self.keep_holds(id, &partitions), if driver.times_late > 0 => match never {},
+            let (end, unanswered) = match driver.next_turn(&mut contender, &partitions, &allow_retry).await? {
+                Turn::Taken(end, unanswered) => (end, unanswered),
+                Turn::Own(acquisition) => tokio::select! {
+                    biased;
+                    ended = driver.attempt(transaction, id, &partitions, acquisition) => ended?,
+                    never = self.keep_holds(id, &partitions), if driver.times_late > 0 => match never {},
+                },
             };
+            let is_late = end == End::Retry(Retry::Late);
             let (error, contended) = match end {
                 End::Done(result) => {
                     #[cfg(feature = "faults")]
@@ -137,7 +127,7 @@ impl Router {
                 End::TooManyPartitions(count) => return Err(too_many_partitions(count, transaction)),
                 End::Unknown => return Err(outcome_unknown(unanswered)),
                 End::Rejected(mut rejections) => {
-                    if !driver.adopt_leases(&partitions, &rejections, &mut adopters).await? {
+                    if !driver.adopt_leases(transaction, &partitions, &rejections, &mut adopters).await? {
                         return Err(outcome_error(rejections.swap_remove(0).1));
                     }
                     allow_retry().await?;
@@ -164,16 +154,18 @@ impl Router {
             if let AttemptError::Final(error) = error {
                 return Err(error);
             }
-            driver.trace.on_wait();
+            driver.trace.iter().for_each(Trace::on_wait);
             if let Some(key) = contended {
                 times_blocked += 1;
-                self.retry_queues.take_turn(&mut turn, &key, deadline).await;
-                // Two takes in opposite directions would keep colliding if they paused equally long.
+                contender.on_blocked(&key);
+                // Below level 6, two takes in opposite directions would keep colliding if they paused equally long.
                 let half = two_phase::pause_after(times_blocked) / 2;
-                pause(half + half * u32::from(id.0.0.to_le_bytes()[0]) / 255, deadline).await;
+                pause(half + half * u32::from(RandomId::generate().0.to_le_bytes()[0]) / 255, deadline).await;
             } else {
                 // PART-9: the others in the queue may not need the partition that this transaction waits for.
-                turn = None;
+                if !is_late {
+                    contender.leave_queue();
+                }
                 self.wait_to_retry(RETRY_DELAY, deadline).await;
                 results::wait(deadline).await;
             }
@@ -189,44 +181,73 @@ impl Router {
         loop {
             // Boxed, because most transactions do not get here.
             Box::pin(sleep(Duration::from_millis(HEARTBEAT_MS))).await;
-            for PartitionRef { group, .. } in partitions {
-                match self.leader_of(*group) {
-                    Ok(Leader::Local) => self.calls.keep_hold(*group, id, None),
-                    Ok(Leader::Remote(_, addr)) => self.calls.keep_hold(*group, id, Some(addr)),
-                    Err(_) => {}
-                }
-            }
+            partitions.iter().for_each(|partition| self.keep_hold(partition.group, id));
+        }
+    }
+
+    /// Sends one heartbeat.
+    pub(super) fn keep_hold(&self, group: GroupId, id: TxnId) {
+        match self.leader_of(group) {
+            Ok(Leader::Local) => self.calls.keep_hold(group, id, None),
+            Ok(Leader::Remote(_, addr)) => self.calls.keep_hold(group, id, Some(addr)),
+            Err(_) => {}
         }
     }
 
     /// Drops the holds of an attempt that cannot commit. Those that this misses expire.
-    async fn release_holds(&self, id: TxnId, groups: Vec<GroupId>, deadline: Instant) {
-        if groups.is_empty() {
+    pub(super) async fn release_holds(&self, holds: Vec<(GroupId, TxnId)>, deadline: Instant) {
+        if holds.is_empty() {
             return;
         }
-        let (now, command) = (Instant::now(), &encode_command(&Command::Release { id }));
+        let now = Instant::now();
         let (connected_at, until) =
             (self.pauses.connected_now(), deadline.clamp(now + RELEASE_GRACE, now + RELEASE_TIMEOUT));
-        let release = |group| async move {
+        let release = |(group, id)| async move {
             if !self.is_down(group) {
-                let _ = timeout_at(until, self.propose(None, group, command.clone(), connected_at, until)).await;
+                let command = encode_command(&Command::Release { id });
+                let _ = timeout_at(until, self.propose(None, group, command, connected_at, until)).await;
             }
         };
-        join_all(groups.into_iter().map(release)).await;
+        join_all(holds.into_iter().map(release)).await;
     }
 }
 
-impl Driver<'_> {
+impl<'a> Driver<'a> {
+    pub(super) fn new(router: &'a Router, connected_at: ConnectedAt, deadline: Instant, times_late: u8) -> Driver<'a> {
+        Driver { router, trace: None, connected_at, deadline, times_late, waits: TransactionWait::new(router) }
+    }
+
+    /// Waits in the transaction's queue, if it has one.
+    async fn next_turn<F: Future<Output = Result<(), ApiError>>>(
+        &self,
+        contender: &mut Contender<'_>,
+        partitions: &[PartitionRef],
+        allow_retry: &impl Fn() -> F,
+    ) -> Result<Turn, ApiError> {
+        if let Some(acquisition) = contender.own_turn() {
+            return Ok(Turn::Own(acquisition));
+        }
+        let partitions = to_planned(partitions);
+        // PART-9: a transaction that needs an unavailable group would stall all others in its series.
+        let mut groups = partitions.iter().map(|partition| partition.group).chain([META_GROUP]);
+        if groups.any(|group| self.router.is_down(group)) {
+            return Ok(Turn::Own(Acquisition::Parallel));
+        }
+        self.check_disk_space(contender.transaction, &partitions)?;
+        // Boxed, because most transactions do not get here.
+        Box::pin(contender.wait(partitions, (self.connected_at, self.deadline, self.times_late), allow_retry)).await
+    }
+
     /// Makes one attempt. If a command has not been answered, it is returned too.
     async fn attempt(
         &self,
+        transaction: &Transaction,
         id: TxnId,
         partitions: &[PartitionRef],
         acquisition: Acquisition,
     ) -> Result<(End, Option<Unanswered>), ApiError> {
-        let partitions = partitions.iter().map(|it| Partition { group: it.group, range: it.range.clone() }).collect();
         let (mut coordinator, mut step) =
-            Coordinator::start(self.transaction, id, partitions, acquisition, self.times_late);
+            Coordinator::start(transaction, id, to_planned(partitions), acquisition, self.times_late);
         if matches!(step, Step::Propose { .. }) {
             // PART-9: holds that cannot commit would only block other requests.
             if let Some((group, error)) = self.find_leaderless(coordinator.partitions()) {
@@ -234,7 +255,7 @@ impl Driver<'_> {
                 let unanswered = Unanswered { failure, attempt, error, is_slow: false };
                 return Ok((End::Retry(Retry::Unanswered(group)), Some(unanswered)));
             }
-            self.check_disk_space(coordinator.partitions())?;
+            self.check_disk_space(transaction, coordinator.partitions())?;
         }
         let (mut unanswered, mut held_bytes) = (None, 0);
         let mut on_cancel = ReleaseOnCancel { router: self.router, id, groups: BTreeSet::new() };
@@ -242,7 +263,8 @@ impl Driver<'_> {
             let (delay, proposals) = match step {
                 Step::Propose { delay, proposals } => (delay, proposals),
                 Step::End { release, end } => {
-                    self.router.release_holds(id, release, self.deadline).await;
+                    let holds = release.into_iter().map(|group| (group, id)).collect();
+                    self.router.release_holds(holds, self.deadline).await;
                     on_cancel.groups.clear();
                     return Ok((end, unanswered));
                 }
@@ -291,10 +313,10 @@ impl Driver<'_> {
         groups.find_map(|group| Some((group, self.router.leader_of(group).err()?)))
     }
 
-    fn check_disk_space(&self, partitions: &[Partition]) -> Result<(), ApiError> {
+    fn check_disk_space(&self, transaction: &Transaction, partitions: &[Partition]) -> Result<(), ApiError> {
         // As within a partition, keys expire however full the disks are.
-        let mut checked = partitions.iter().filter(|_| !self.transaction.ignores_quota);
-        checked.try_for_each(|partition| self.router.check_disk_space(&partition.range.start, &self.transaction.txn))
+        let mut checked = partitions.iter().filter(|_| !transaction.ignores_quota);
+        checked.try_for_each(|partition| self.router.check_disk_space(&partition.range.start, &transaction.txn))
     }
 
     /// Proposes a command in pieces that are no larger than a request, for which all members have room.
@@ -313,7 +335,7 @@ impl Driver<'_> {
     }
 
     /// Proposes a command as a new request, and resends it until its outcome is known (ONCE-1).
-    async fn propose(&self, mut proposal: Proposal) -> Result<Outcome, Unanswered> {
+    pub(super) async fn propose(&self, mut proposal: Proposal) -> Result<Outcome, Unanswered> {
         let (router, group, connected_at) = (self.router, proposal.group, self.connected_at);
         // A hold is given up once the attempt's other holds have expired.
         let hold_timeout = Duration::from_millis(2 * hold_ms(self.times_late));
@@ -327,11 +349,11 @@ impl Driver<'_> {
                 if state.request().is_none() {
                     let request = router.start_request(group, connected_at).await?;
                     let command = proposal.encode(request.origin);
-                    self.trace.set_route(group, Some(request.origin.into()));
+                    self.trace.iter().for_each(|trace| trace.set_route(group, Some(request.origin.into())));
                     state.number((request, command));
                 }
                 let (request, command) = state.request().expect("the command has been numbered");
-                let outcome = router.propose(Some(&self.trace), group, command.clone(), connected_at, until).await?;
+                let outcome = router.propose(self.trace.as_ref(), group, command.clone(), connected_at, until).await?;
                 router.sessions.on_outcome(group, request.origin.session, &outcome);
                 Ok::<_, AttemptError>(outcome)
             };
@@ -362,6 +384,7 @@ impl Driver<'_> {
     /// has.
     async fn adopt_leases(
         &self,
+        transaction: &Transaction,
         partitions: &[PartitionRef],
         rejections: &[(GroupId, Outcome)],
         adopters: &mut BTreeSet<GroupId>,
@@ -371,11 +394,15 @@ impl Driver<'_> {
             let lacks_lease =
                 rejections.iter().any(|it| it.0 == *group && matches!(it.1, Outcome::LeaseUnknown { .. }));
             if lacks_lease && adopters.insert(*group) {
-                has_adopted |= self.router.adopt_leases(&range.start, &self.transaction.txn, self.deadline).await?;
+                has_adopted |= self.router.adopt_leases(&range.start, &transaction.txn, self.deadline).await?;
             }
         }
         Ok(has_adopted)
     }
+}
+
+fn to_planned(partitions: &[PartitionRef]) -> Vec<Partition> {
+    partitions.iter().map(|it| Partition { group: it.group, range: it.range.clone() }).collect()
 }
 
 /// Sleeps for `delay`, but not beyond `deadline`. Unlike a timer, a zero delay does not wait for the next millisecond.

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use mareedb_ipc::wire::gateway::{AdminRequest, Deadline, WriteSteps};
 use mareedb_ipc::wire::peer::{PeerChannel, PeerIn};
-use mareedb_ipc::wire::stable::command::Command;
+use mareedb_ipc::wire::stable::command::{Command, as_commits};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, PeerHello};
 use mareedb_ipc::wire::stable::members::{MembersAction, MembersError, MembersErrorKind, MembersRequest};
@@ -408,6 +408,12 @@ fn check(group: GroupId, command: &Bytes) -> Result<Option<WriteId>, ConsensusEr
     match decode_record(command) {
         Ok(Command::Seal | Command::OpenSession { .. }) => Ok(None),
         Ok(Command::Commit(commit)) if group.is_meta() => Ok(Some(commit.origin.into())),
+        Ok(Command::CommitSeries(_))
+            if group.is_meta()
+                && let Some(series) = as_commits(command) =>
+        {
+            Ok(Some(series[0].origin.into()))
+        }
         _ if group.is_meta() => {
             let reason = "only the meta group's leader may change the metadata";
             Err(ConsensusError::Rejected(reason.into()))
@@ -417,6 +423,7 @@ fn check(group: GroupId, command: &Bytes) -> Result<Option<WriteId>, ConsensusEr
             Ok(Some(origin.into()))
         }
         Ok(Command::Hold(hold)) => Ok(Some(hold.origin.into())),
+        Ok(Command::HoldSeries(series)) => Ok(Some(series.origin.into())),
         Ok(Command::Release { .. } | Command::Advance { .. }) => Ok(None),
         Ok(_) => Err(ConsensusError::Rejected("gateways may not send this command".into())),
         Err(error) => Err(ConsensusError::Rejected(error.to_string())),
@@ -530,6 +537,7 @@ mod tests {
         };
         assert_eq!(accepted(Command::Release { id }), [false, true]);
         assert_eq!(accepted(Command::Round(Box::default())), [false, false]);
+        assert_eq!(accepted(Command::CommitSeries(Vec::new())), [false, false]);
         assert_eq!(accepted(Command::Finish { decision: Box::new(decision), after: Revision(0) }), [false, false]);
     }
 

@@ -9,15 +9,16 @@ use crate::wire::stable::two_phase::{
     COMMIT_RESULT_BYTES_MAX, Commit, Hold, PARTICIPANTS_MAX, PENDING, TxnId, hold_ms,
 };
 use crate::wire::{GroupId, META_GROUP, RandomId, encode};
+use bytes::Bytes;
 use mareedb_planted::planted;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// How often an attempt repeats a blocked hold while it has others. After that it releases those, so that a hold that
 /// waits for its deadline does not spread to more keys.
-const WAITS_MAX: u32 = 8;
+const WAITS_MAX: u32 = 16;
 /// The origin of a command until [`Proposal::encode`] replaces it.
-const UNNUMBERED: SessionRef = SessionRef { session: RandomId(0), sequence: 0, low_water: 0 };
+pub(super) const UNNUMBERED: SessionRef = SessionRef { session: RandomId(0), sequence: 0, low_water: 0 };
 
 /// One attempt of a transaction across partitions.
 #[derive(Debug)]
@@ -59,6 +60,8 @@ struct Pass {
     unsent: VecDeque<usize>,
     /// The number of holds in flight.
     awaited: usize,
+    /// The holds of an attempt in key order that are blocked, each with its contended key.
+    blocked: BTreeMap<usize, Bytes>,
     /// How often a hold was repeated.
     waits: u32,
     merged: Merged,
@@ -99,6 +102,11 @@ impl<'a> Coordinator<'a> {
         &self.attempt.partitions
     }
 
+    /// Returns whether the comparisons hold, once that is known.
+    pub(super) fn succeeded(&self) -> Option<bool> {
+        self.attempt.progress.branch.map(|branch| branch == 0)
+    }
+
     /// Reports the outcome of the proposal for `group`, or that the driver has stopped resending it. Returns the next
     /// step once all proposals of the last one have a result.
     ///
@@ -134,9 +142,8 @@ impl Attempt<'_> {
         (State::Ended, Step::End { release, end })
     }
 
-    /// Whether the attempt sends one hold at a time and waits for it. A further pass does not, because its keys are no
-    /// longer in order.
-    fn waits(&self) -> bool {
+    /// Whether the attempt sends one hold at a time. A further pass does not, because its keys are no longer in order.
+    fn is_sequential(&self) -> bool {
         self.acquisition == Acquisition::InKeyOrder && self.progress.branch.is_none()
     }
 
@@ -151,7 +158,7 @@ impl Attempt<'_> {
             result,
             replaces: self.holders.contains(&at),
             exclusive: part.is_exclusive,
-            waits: self.waits(),
+            waits: self.acquisition == Acquisition::InKeyOrder,
             is_expiry: self.transaction.is_expiry,
             ignores_quota: self.transaction.ignores_quota || !part.adds_data,
             ends_leases: if is_first { self.transaction.ends_leases.clone() } else { Vec::new() },
@@ -168,11 +175,12 @@ impl Attempt<'_> {
         // Replacing even an unchanged hold renews its deadline, so the number of takes does not have to fit into one.
         let unsent = (0..parts.len()).filter(|at| self.holders.contains(at) || parts[*at].txn != Txn::default());
         let (unsent, merged) = (unsent.collect(), Merged::new(txn, &self.progress));
-        self.send_holds(Box::new(Pass { parts, unsent, awaited: 0, waits: 0, merged, end: None }))
+        let blocked = BTreeMap::new();
+        self.send_holds(Box::new(Pass { parts, unsent, awaited: 0, blocked, waits: 0, merged, end: None }))
     }
 
     fn send_holds(&self, mut pass: Box<Pass>) -> (State, Step) {
-        pass.awaited = if self.waits() { 1 } else { pass.unsent.len() };
+        pass.awaited = if self.is_sequential() { 1 } else { pass.unsent.len() };
         let Pass { parts, unsent, awaited, waits, .. } = &mut *pass;
         let proposals: Vec<_> = unsent.drain(..*awaited).map(|at| self.hold(at, &parts[at], None)).collect();
         assert!(!proposals.is_empty(), "a transaction across partitions has keys");
@@ -190,9 +198,8 @@ impl Attempt<'_> {
                 pass.merged.add(&self.transaction.txn, group, &pass.parts[at], *held);
                 pass.waits = 0;
             }
-            Ok(Outcome::Blocked { .. }) if self.waits() && !self.holders.is_empty() && pass.waits < WAITS_MAX => {
-                pass.unsent.push_front(at);
-                pass.waits += 1;
+            Ok(Outcome::Blocked { key }) if self.acquisition == Acquisition::InKeyOrder => {
+                pass.blocked.insert(at, key);
             }
             other => {
                 if other == Err(Failure::OutcomeUnknown) {
@@ -205,6 +212,19 @@ impl Attempt<'_> {
 
     /// Takes the next step once no hold is in flight.
     fn continue_pass(&mut self, mut pass: Box<Pass>) -> (State, Step) {
+        let blocked = std::mem::take(&mut pass.blocked);
+        if let Some((first, key)) = blocked.first_key_value() {
+            // TXN-13: an attempt waits only above its holds, and keeps a turn only below them, so waits form no cycle.
+            if pass.end.is_none() && self.holders.last().is_some_and(|last| last < first) && pass.waits < WAITS_MAX {
+                blocked.keys().rev().for_each(|at| pass.unsent.push_front(*at));
+                pass.waits += 1;
+                return self.send_holds(pass);
+            }
+            let lowest = self.holders.first().copied();
+            let is_turn_kept = |at: &usize| pass.end.is_none() && lowest.is_none_or(|lowest| *at < lowest);
+            self.holders.extend(blocked.keys().filter(|at| !is_turn_kept(at)));
+            pass.end.get_or_insert(End::Retry(Retry::Blocked(key.clone())));
+        }
         if let Some(end) = pass.end.take() {
             return self.end(end);
         }

@@ -2,7 +2,7 @@
 //!
 //! It does no I/O and reads no clock, so gatewayd and the simulation's clients run the same code. A [`Coordinator`]
 //! makes one attempt. Its driver sends the commands of each [`Step`], reports their outcomes, and decides whether there
-//! is time for another attempt.
+//! is time for another attempt. A [`Series`] makes one attempt for several transactions that contend for the same keys.
 //!
 //! **Invariant.** TXN-10: an attempt commits with the earliest deadline of its holds. Once its commit may have been
 //! logged, it neither releases them nor lets another attempt start.
@@ -10,10 +10,12 @@
 mod coordinator;
 mod merge;
 mod plan;
+mod series;
 
 pub use coordinator::Coordinator;
 pub use merge::RESULT_BYTES_MAX;
 pub use plan::{Partition, extent, home_key};
+pub use series::{Series, SeriesEnd, SeriesStep};
 
 use crate::wire::stable::command::{Command, IdempotencyKey, Outcome, SessionRef, Txn, TxnResult, encode_command};
 use crate::wire::stable::two_phase::{Hold, Piece};
@@ -45,7 +47,8 @@ pub struct Transaction {
 pub enum Acquisition {
     /// All at once, giving up at the first conflict.
     Parallel,
-    /// One after another, waiting for each. This avoids deadlocks, and is for attempts after [`Retry::Blocked`].
+    /// One after another, waiting for each. This avoids deadlocks, and is for attempts after [`Retry::Blocked`]. They
+    /// keep their turn in a partition if their ids [are related](crate::wire::stable::two_phase::TxnId::plus).
     InKeyOrder,
 }
 
@@ -63,6 +66,8 @@ impl Proposal {
         match &mut self.command {
             Command::Hold(hold) => hold.origin = origin,
             Command::Commit(commit) => commit.origin = origin,
+            Command::HoldSeries(series) => series.origin = origin,
+            Command::CommitSeries(commits) => commits.iter_mut().for_each(|commit| commit.origin = origin),
             _ => unreachable!("a coordinator proposes only holds and commits"),
         }
         encode_command(&self.command)
@@ -115,7 +120,7 @@ pub enum Step {
 }
 
 /// The end of an attempt.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
     /// The transaction has committed, in this attempt or in an earlier one with the same idempotency key.
     Done(TxnResult),
@@ -130,7 +135,7 @@ pub enum End {
 }
 
 /// The reason for another attempt.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Retry {
     /// Another transaction holds this key, or something other than a key if it is empty.
     Blocked(Bytes),

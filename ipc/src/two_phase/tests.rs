@@ -156,7 +156,27 @@ fn holds_in_key_order_wait_for_a_limited_time() {
         attempts += 1;
     }
     assert!(attempts > 1);
-    assert_eq!(end(step), (vec![1], End::Retry(Retry::Blocked("x".into()))));
+    assert_eq!(end(step), (vec![1, 3], End::Retry(Retry::Blocked("x".into()))));
+}
+
+#[test]
+fn txn_13_a_take_waits_for_its_destination_only_above_its_source() {
+    for (start_key, end_key, job, to, (source, target)) in
+        [("a", "b", "a1", "x", (1, 3)), ("x", "y", "x1", "a", (3, 1))]
+    {
+        let txn = transaction(vec![take(start_key, end_key, to)]);
+        let (mut coordinator, _) = start(&txn, Acquisition::InKeyOrder);
+        let found = held(80, vec![range(&[item(job, Revision(2))], false)]);
+        assert!(holds(respond(&mut coordinator, [(source, found)]))[&target].waits);
+        let (deleted, blocked) =
+            (held(90, vec![OpResult::Delete { deleted: true }]), Outcome::Blocked { key: to.into() });
+        let step = respond(&mut coordinator, [(source, deleted), (target, blocked)]);
+        if source < target {
+            assert_eq!(Vec::from_iter(holds(step).into_keys()), [target]);
+        } else {
+            assert_eq!(end(step), (vec![source], End::Retry(Retry::Blocked(to.into()))), "it keeps its turn");
+        }
+    }
 }
 
 #[test]

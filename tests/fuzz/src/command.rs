@@ -16,7 +16,7 @@ use mareedb_ipc::wire::stable::partition::Split;
 use mareedb_ipc::wire::stable::restore::{Record, Replacement, RestoreStep};
 use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, Head};
 use mareedb_ipc::wire::stable::ticket::Ticket;
-use mareedb_ipc::wire::stable::two_phase::{Commit, Hold, Round, TxnId};
+use mareedb_ipc::wire::stable::two_phase::{Commit, Hold, HoldSeries, Member, Round, TxnId};
 use mareedb_ipc::wire::tamperlock::ChainQuery;
 use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision};
 use mareedb_storaged::state::{Store, StoreOptions};
@@ -84,6 +84,12 @@ pub(crate) fn make_plausible(mut command: Command) -> Command {
             }
         }
         Command::Hold(hold) => hold.origin.session.0 %= 4,
+        Command::HoldSeries(series) => {
+            series.origin.session.0 %= 4;
+            for (at, member) in series.members.iter_mut().enumerate() {
+                member.holds.iter_mut().for_each(|hold| hold.id = series.id.plus(at));
+            }
+        }
         // A group stops when its revisions are exhausted.
         Command::Finish { decision, .. } => decision.revision.0 %= 1 << 63,
         // An unknown format level would make the node exit.
@@ -397,9 +403,9 @@ fn etcd_steps() -> Vec<Step> {
 fn two_phase_steps() -> Vec<Step> {
     let origin = |sequence| SessionRef { session: RandomId(1), sequence, low_water: 1 };
     let id = |number: u64| TxnId(RandomId(number.into()));
-    let hold = |number, part| {
+    let part_of = |number, part| {
         let idempotency = Some(IdempotencyKey { key: format!("k{number}"), fingerprint: 5 });
-        Command::Hold(Box::new(Hold {
+        Hold {
             origin: origin(number),
             id: id(number),
             part,
@@ -415,8 +421,12 @@ fn two_phase_steps() -> Vec<Step> {
             closed_leases: Vec::new(),
             times_late: 0,
             piece: None,
-        }))
+        }
     };
+    let hold = |number, part| Command::Hold(Box::new(part_of(number, part)));
+    let members =
+        (12..).zip(txns()).map(|(number, part)| Member { holds: vec![part_of(number, part)], succeeded: None });
+    let series = HoldSeries { origin: origin(12), id: id(12), members: members.collect() };
     let commit = Commit {
         origin: origin(1),
         id: id(2),
@@ -448,6 +458,7 @@ fn two_phase_steps() -> Vec<Step> {
         Step::Ticketed(1, hold(11, put("c", "expires").into())),
         Step::Apply(1, Command::Seal),
         Step::Ticketed(2_000, Command::Tick),
+        Step::Ticketed(1, Command::HoldSeries(Box::new(series))),
     ]);
     steps
 }

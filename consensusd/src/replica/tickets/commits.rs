@@ -6,10 +6,10 @@ use crate::group::Proposal;
 use crate::replica::Replica;
 use crate::rt;
 use bytes::Bytes;
-use mareedb_ipc::wire::stable::command::{Command, Outcome, as_commit};
+use mareedb_ipc::wire::stable::command::{Command, Outcome, as_commits};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::ticket::Ticket;
-use mareedb_ipc::wire::stable::two_phase::{Commit, Decision, ROUND_COMMITS_MAX, Round, revision_in_round};
+use mareedb_ipc::wire::stable::two_phase::{Commit, Decision, ROUND_COMMITS_MAX, Round, revision_in_round, series_of};
 use mareedb_ipc::wire::{GroupId, Revision, decode};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -39,7 +39,8 @@ pub(in crate::replica) struct Commits {
 
 #[derive(Default)]
 struct Queue {
-    waiting: VecDeque<(Commit, Proposal)>,
+    /// The series of commits. Most have only one.
+    waiting: VecDeque<(Vec<Commit>, Proposal)>,
     /// Whether partitions have reported decisions as applied since the last deletion started.
     has_delivered: bool,
     /// Whether a task is running rounds.
@@ -48,12 +49,12 @@ struct Queue {
 
 impl Queue {
     /// Dequeues the commits of the next round.
-    fn next_round(&mut self, bytes_max: usize) -> Vec<(Commit, Proposal)> {
-        let mut total = 0;
-        let fitting = self.waiting.iter().take(ROUND_COMMITS_MAX).take_while(|(_, proposal)| {
+    fn next_round(&mut self, bytes_max: usize) -> Vec<(Vec<Commit>, Proposal)> {
+        let (mut commits, mut total) = (0, 0);
+        let fitting = self.waiting.iter().take_while(|(series, proposal)| {
             let is_first = total == 0;
-            total += proposal.command.len();
-            is_first || total <= bytes_max
+            (commits, total) = (commits + series.len(), total + proposal.command.len());
+            is_first || (commits <= ROUND_COMMITS_MAX && total <= bytes_max)
         });
         let count = fitting.count();
         self.waiting.drain(..count).collect()
@@ -64,10 +65,11 @@ impl Queue {
 /// from sessions after a restart of storaged can hide a commit.
 fn new_decisions(ticket: Revision, commits: &[Commit], outcomes: &[Bytes]) -> Option<Vec<(GroupId, Decision)>> {
     let mut decisions = Vec::new();
-    for (position, commit) in commits.iter().enumerate() {
-        match decode::<Outcome>(outcomes.get(position)?).ok()? {
-            Outcome::Committed { revision } if revision == revision_in_round(ticket, position) => {
-                decisions.extend(commit.decisions(revision));
+    for (number, (first, series)) in series_of(commits).enumerate() {
+        match decode::<Outcome>(outcomes.get(number)?).ok()? {
+            Outcome::Committed { revision } if revision == revision_in_round(ticket, first) => {
+                let revisions = (first..).map(|position| revision_in_round(ticket, position));
+                decisions.extend(series.iter().zip(revisions).flat_map(|(commit, at)| commit.decisions(at)));
             }
             // A duplicate has the revision of its first attempt.
             Outcome::Committed { .. } | Outcome::Aborted => {}
@@ -83,13 +85,13 @@ impl Replica {
         let mut others = Vec::new();
         let mut queue = self.0.commits.queue.lock();
         for proposal in proposals {
-            match as_commit(&proposal.command) {
+            match as_commits(&proposal.command) {
                 None => others.push(proposal),
                 Some(_) if !self.raft().is_leader() => self.0.replies.proposed(proposal.call, Err(self.not_leader())),
                 Some(_) if queue.waiting.len() >= WAITING_MAX => {
                     self.0.replies.proposed(proposal.call, Err(ConsensusError::Overloaded));
                 }
-                Some(commit) => queue.waiting.push_back((commit, proposal)),
+                Some(series) => queue.waiting.push_back((series, proposal)),
             }
         }
         if !queue.waiting.is_empty() {
@@ -145,14 +147,14 @@ impl Replica {
     }
 
     /// Decides these commits, and replies to each.
-    async fn run_round(&self, waiting: Vec<(Commit, Proposal)>, deletes: bool) {
+    async fn run_round(&self, waiting: Vec<(Vec<Commit>, Proposal)>, deletes: bool) {
         let (mut commits, mut calls): (Vec<Commit>, Vec<Call>) = Default::default();
-        for (commit, proposal) in waiting {
+        for (series, proposal) in waiting {
             // ONCE-2: the client of an expired command may have given up.
             if proposal.deadline.has_passed() {
                 self.0.replies.proposed(proposal.call, Err(ConsensusError::NotReady));
             } else {
-                commits.push(commit);
+                commits.extend(series);
                 calls.push(proposal.call);
             }
         }
@@ -166,7 +168,7 @@ impl Replica {
         }
     }
 
-    /// Logs a round, and returns the encoded outcome of each commit. If it `deletes`, it has the delivered decisions.
+    /// Logs a round, and returns the encoded outcome of each series. If it `deletes`, it has the delivered decisions.
     async fn decide(&self, commits: Vec<Commit>, deletes: bool) -> Result<Vec<Bytes>, ConsensusError> {
         let term = self.raft().leading_term().ok_or_else(|| self.not_leader())?;
         let mut state = self.lock_ledger(term).await?;
@@ -223,6 +225,10 @@ mod tests {
         assert_eq!(decided(&[new.clone(), new.clone()]), Some(groups.map(|group| (group, revision)).into()));
         assert_eq!(decided(&[earlier, Outcome::Aborted]), Some(Vec::new()));
         assert_eq!(decided(&[Outcome::BelowLowWater, Outcome::Aborted]), None);
-        assert_eq!(decided(&[new]), None);
+        assert_eq!(decided(std::slice::from_ref(&new)), None);
+        let series = [commit.clone(), Commit { id: commit.id.plus(1), ..commit }];
+        let decisions = new_decisions(ticket, &series, &[encode(&new).into()]).unwrap();
+        let revisions = Vec::from_iter(decisions.iter().map(|(_, decision)| decision.revision));
+        assert_eq!(revisions, [revision, revision, revision.next(), revision.next()]);
     }
 }

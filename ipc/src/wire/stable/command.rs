@@ -9,7 +9,7 @@ pub use super::item::Item;
 
 use super::partition::Split;
 use super::ticket::Ticket;
-use super::two_phase::{Commit, Decision, Held, Hold, Round, TxnId};
+use super::two_phase::{Commit, Decision, Held, Hold, HoldSeries, Round, SERIES_MAX, TxnId, series_of};
 pub use super::txn::{Compare, CompareOp, CompareTarget, Move, Op, OpResult, Order, Take, Txn, TxnResult};
 use crate::wire::{GroupId, NodeId, RandomId, Revision, WireError, decode_first, decode_record, encode_into};
 use bytes::Bytes;
@@ -161,6 +161,10 @@ pub enum Command {
         /// The revision of this partition's previous decision, which its clock must have reached, or 0.
         after: Revision,
     },
+    /// Holds a partition's parts of a series of transactions. This and all later variants require level 6.
+    HoldSeries(Box<HoldSeries>),
+    /// Like [`Command::Commit`], but commits a [series](series_of) at consecutive revisions, or none of it.
+    CommitSeries(Vec<Commit>),
 }
 
 /// A client's signature of a write (docs/formats/bft.md).
@@ -211,15 +215,22 @@ pub const WATCH_LEVEL: u32 = 3;
 
 /// Number of [`Command`] variants in this version. A command added by a newer version starts with a tag of at least
 /// this value.
-const COMMAND_COUNT: u32 = 19;
+const COMMAND_COUNT: u32 = 21;
 /// The variant tag of [`Command::BeginSplit`].
 const BEGIN_SPLIT: u8 = 9;
 /// The variant tag of [`Command::Commit`].
 const COMMIT: u8 = 16;
+/// The variant tag of [`Command::CommitSeries`].
+const COMMIT_SERIES: u8 = 20;
 
-/// Decodes a command without a stamp if it is a [`Command::Commit`], and no other.
-pub fn as_commit(command: &[u8]) -> Option<Commit> {
-    crate::wire::decode(command.strip_prefix(&[COMMIT])?).ok()
+/// Decodes a command without a stamp if it is a [`Command::Commit`] or a valid [`Command::CommitSeries`], and no other.
+pub fn as_commits(command: &[u8]) -> Option<Vec<Commit>> {
+    let commits: Vec<Commit> = match command.split_first()? {
+        (&COMMIT, commit) => vec![crate::wire::decode(commit).ok()?],
+        (&COMMIT_SERIES, commits) => crate::wire::decode(commits).ok()?,
+        _ => return None,
+    };
+    (commits.len() <= SERIES_MAX && series_of(&commits).count() == 1).then_some(commits)
 }
 
 /// Returns the ticket and the encoded command of a log entry's payload.
@@ -377,8 +388,11 @@ pub enum Outcome {
     },
     /// The transaction has missed the deadline of a hold, and can no longer commit.
     Aborted,
-    /// The encoded outcome of each commit of a [`Command::Round`].
+    /// The encoded outcome of each [series](series_of) of a [`Command::Round`].
     Round(Vec<Bytes>),
+    /// A [`Command::HoldSeries`] was applied. For each of its first members, this has the encoded outcomes of its holds,
+    /// up to the first that is not [`Outcome::Held`]. The other members are not held. Since level 6.
+    SeriesHeld(Vec<Vec<Bytes>>),
 }
 
 /// The variant tag of [`Outcome::NeedsTicket`].

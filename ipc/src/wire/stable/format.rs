@@ -404,8 +404,8 @@ fn imports_of_level_5() {
 
 #[test]
 fn transactions_across_partitions() {
-    use super::command::{as_commit, encode_command};
-    use super::two_phase::{Branch, Commit, Held, Hold, Piece, Round, TxnId};
+    use super::command::{as_commits, encode_command};
+    use super::two_phase::{Branch, Commit, Held, Hold, HoldSeries, Member, Piece, Round, TxnId};
     let (origin, id) = (SessionRef { session: RandomId(3), sequence: 5, low_water: 4 }, TxnId(RandomId(9)));
     let result = Some(TxnResult { succeeded: true, revision: Revision(6), results: vec![OpResult::Put] });
     let hold = Hold {
@@ -429,7 +429,23 @@ fn transactions_across_partitions() {
     let commit = Commit { origin, id, succeeded: true, participants, writers, deadline: Revision(8), result };
     let [home, other] = [0, 1].map(|at| Box::new(commit.decisions(Revision(7)).nth(at).unwrap().1));
     let round = Round { commits: vec![commit.clone()], delivered: vec![(GroupId(2), Revision(3))] };
-    assert_eq!(as_commit(&encode_command(&Command::Commit(Box::new(commit.clone())))), Some(commit.clone()));
+    assert_eq!(as_commits(&encode_command(&Command::Commit(Box::new(commit.clone())))), Some(vec![commit.clone()]));
+    let with_next = |id| vec![commit.clone(), Commit { id, ..commit.clone() }];
+    let as_series = |commits| as_commits(&encode_command(&Command::CommitSeries(commits)));
+    assert_eq!(
+        [with_next(id.plus(1)), with_next(id), Vec::new()].map(as_series),
+        [Some(with_next(id.plus(1))), None, None]
+    );
+    assert_eq!(id.plus(2), TxnId(RandomId(2 << 96 | 9)));
+    let members = vec![Member::default(), Member { holds: vec![hold.clone()], succeeded: Some(false) }];
+    assert_encodings(vec![
+        (
+            Command::HoldSeries(Box::new(HoldSeries { origin, id, members })),
+            "13 030504 09 02 0000 01 030504 09 00 0102016b 00 0175 01016907 0101060100 01 00 01 00 01 0104 0105 02 \
+             01017001 0100",
+        ),
+        (Command::CommitSeries(vec![commit.clone()]), "14 01 030504 09 01 020201 0101 08 0101060100"),
+    ]);
     assert_encodings(vec![
         (
             Command::Hold(Box::new(hold)),
@@ -452,6 +468,7 @@ fn transactions_across_partitions() {
         (Outcome::Committed { revision: Revision(7) }, "14 07"),
         (Outcome::Aborted, "15"),
         (Outcome::Round(vec![letter("a")]), "16 01 0161"),
+        (Outcome::SeriesHeld(vec![Vec::new(), vec![letter("a")]]), "17 02 00 01 0161"),
     ]);
     assert_encodings(vec![(OpResult::ExpiresElsewhere { items: Vec::new() }, "0e 00")]);
     assert_encodings(vec![(ReadError::Held, "09")]);

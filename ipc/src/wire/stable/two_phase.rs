@@ -2,8 +2,10 @@
 //!
 //! A coordinator sends a [`Hold`] to each participant, and then a [`Commit`] to the meta group. The meta leader logs the
 //! commits in a [`Round`]. Each participant's leader receives a [`Decision`] with its next ticket, and logs it.
+//!
+//! Since level 6, contended transactions do so together, with a [`HoldSeries`] and a list of commits (ADR 78).
 
-use super::command::{IdempotencyKey, Item, OpResult, Outcome, SessionRef, Txn, TxnResult};
+use super::command::{IdempotencyKey, Item, Op, OpResult, Outcome, SessionRef, Txn, TxnResult};
 use crate::wire::{GroupId, RandomId, Revision};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,6 +15,12 @@ use std::fmt;
 pub const PARTICIPANTS_MAX: usize = 64;
 /// Maximum number of commits in a round.
 pub const ROUND_COMMITS_MAX: usize = 4_096;
+/// Maximum number of transactions in a series.
+pub const SERIES_MAX: usize = 64;
+/// Maximum size of a [`HoldSeries`], and of its outcome. It fits the smallest rings and log segments.
+pub const SERIES_BYTES_MAX: usize = 120 << 10;
+/// Maximum number of holds that a member of a series has in one partition.
+pub const MEMBER_HOLDS_MAX: usize = 4;
 /// The distance from a hold's revision to its deadline in a first attempt, in milliseconds of revisions.
 pub const HOLD_MS: u64 = 1_000;
 /// The interval at which the coordinator of a longer attempt shows the participants' leaders that it is alive. They end
@@ -28,10 +36,30 @@ pub fn hold_ms(times_late: u8) -> u64 {
 pub const COMMIT_RESULT_BYTES_MAX: usize = 1_024;
 /// The placeholder for the revision of a transaction that has not committed yet. See [`TxnResult::resolve`].
 pub const PENDING: Revision = Revision(u64::MAX);
+/// The lowest placeholder. In the results of a member of a series, `PENDING - n` stands for the revision of the member
+/// that is `n` places ahead of it.
+pub const FIRST_PENDING: Revision = Revision(PENDING.0 - (SERIES_MAX as u64 - 1));
 
 /// Identifies one attempt of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TxnId(pub RandomId);
+
+impl TxnId {
+    /// The number of bits that identify a family.
+    const FAMILY_BITS: u32 = 96;
+
+    /// Returns the id that is `count` places further in this one's *family*: that of a later attempt, or of a later
+    /// member of a series. The ids of a family share their turn in a partition.
+    #[must_use]
+    pub fn plus(self, count: usize) -> TxnId {
+        TxnId(RandomId(self.0.0.wrapping_add((count as u128) << Self::FAMILY_BITS)))
+    }
+
+    /// Returns whether two ids belong to the same family.
+    pub fn is_related_to(self, other: TxnId) -> bool {
+        (self.0.0 ^ other.0.0).trailing_zeros() >= Self::FAMILY_BITS
+    }
+}
 
 impl fmt::Display for TxnId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -59,7 +87,7 @@ pub struct Hold {
     pub replaces: bool,
     /// Whether the keys that the part only reads are held as if it wrote them.
     pub exclusive: bool,
-    /// Whether the coordinator repeats this command until it succeeds. New readers of a contended key then wait too.
+    /// Whether the coordinator repeats this command until it succeeds. Later holds of a contended key then wait too.
     pub waits: bool,
     /// Whether watches report the part's writes as caused by expiry.
     pub is_expiry: bool,
@@ -84,6 +112,61 @@ pub struct Piece {
     pub bytes: Bytes,
     /// Whether the hold is complete.
     pub is_last: bool,
+}
+
+/// Holds one partition's parts of a series of transactions, each in the state that the earlier ones would leave. It
+/// replaces all holds of the series in that partition, so one without members releases them. Since level 6.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HoldSeries {
+    /// Exactly-once identity of the command.
+    pub origin: SessionRef,
+    /// The first transaction. The ids of the others [follow it](TxnId::plus).
+    pub id: TxnId,
+    /// The transactions, in the order of their revisions.
+    pub members: Vec<Member>,
+}
+
+/// What one transaction of a series needs in one partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// The holds that the transaction would send one after another, if any. Their origins are not used.
+    pub holds: Vec<Hold>,
+    /// Whether its comparisons are expected to hold in all partitions, or `None` to go by those in this one.
+    pub succeeded: Option<bool>,
+}
+
+/// What a partition has assumed about a [`Member`] when it held the later ones.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Guess {
+    /// Whether the member commits its `success` branch.
+    pub succeeded: bool,
+    /// The keys that it deletes in addition, because they are this partition's candidates for an unresolved take.
+    pub taken: Vec<Bytes>,
+}
+
+impl Member {
+    /// Returns the position of the hold whose part remains. Only one that stores a result can follow it.
+    pub fn last_part(&self) -> Option<usize> {
+        self.holds.iter().rposition(|hold| hold.result.is_none())
+    }
+
+    /// Returns the guess that follows from the [last part](Member::last_part) and its outcome.
+    pub fn guess(&self, hold: &Hold, held: &Held) -> Guess {
+        let succeeded = self.succeeded.unwrap_or(held.succeeded);
+        let taken =
+            match if succeeded { (&hold.part.success, &held.success) } else { (&hold.part.failure, &held.failure) } {
+                (ops, Branch::Done(results)) if hold.exclusive => {
+                    ops.iter().zip(results).filter_map(candidate).collect()
+                }
+                _ => Vec::new(),
+            };
+        Guess { succeeded, taken }
+    }
+}
+
+fn candidate(read: (&Op, &OpResult)) -> Option<Bytes> {
+    let (Op::Sorted { limit: 1, .. }, OpResult::Range { items, .. }) = read else { return None };
+    Some(items.first()?.key.clone())
 }
 
 /// The outcome of a successful [`Hold`].
@@ -165,10 +248,18 @@ impl Commit {
 /// The entry in which the meta group decides transactions. It is stamped with the round's ticket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Round {
-    /// The transactions. [`revision_in_round`] returns the revision of each.
+    /// The transactions. [`revision_in_round`] returns the revision of each, and [`series_of`] groups them.
     pub commits: Vec<Commit>,
     /// Partitions with a clock that they have applied. Their decisions up to that revision are deleted.
     pub delivered: Vec<(GroupId, Revision)>,
+}
+
+/// Divides commits into series, each with the position of its first commit. A series has one origin and consecutive
+/// ids. It commits as a whole, and has one outcome, with the revision of its first commit. Below level 6, each series has
+/// only one commit.
+pub fn series_of(commits: &[Commit]) -> impl Iterator<Item = (usize, &[Commit])> {
+    let all = commits.chunk_by(|earlier, next| next.origin == earlier.origin && next.id == earlier.id.plus(1));
+    all.scan(0, |position, series| Some((std::mem::replace(position, *position + series.len()), series)))
 }
 
 /// Returns the revision of the commit at the zero-based `position` of a round.
@@ -202,25 +293,24 @@ pub struct OpenHold {
     pub first_key: Bytes,
 }
 
+/// Returns the placeholders for revisions in these results.
+pub fn pending_revisions(results: &mut [OpResult]) -> impl Iterator<Item = &mut Revision> {
+    let items = results.iter_mut().flat_map(|result| -> &mut [Item] {
+        match result {
+            OpResult::Get { item } | OpResult::Take { item, .. } => item.as_mut_slice(),
+            OpResult::Range { items, .. } => items,
+            _ => &mut [],
+        }
+    });
+    items.flat_map(|item| [&mut item.create_revision, &mut item.mod_revision]).filter(|at| **at >= FIRST_PENDING)
+}
+
 impl TxnResult {
-    /// Replaces [`PENDING`] with the revision at which the transaction has committed.
+    /// Replaces the placeholders, given the revision at which the transaction has committed.
     pub fn resolve(&mut self, revision: Revision) {
-        let resolve = |at: &mut Revision| {
-            if *at == PENDING {
-                *at = revision;
-            }
-        };
-        resolve(&mut self.revision);
-        for result in &mut self.results {
-            let items: &mut [Item] = match result {
-                OpResult::Get { item } | OpResult::Take { item, .. } => item.as_mut_slice(),
-                OpResult::Range { items, .. } => items,
-                _ => continue,
-            };
-            for item in items {
-                resolve(&mut item.create_revision);
-                resolve(&mut item.mod_revision);
-            }
+        let own = Some(&mut self.revision).filter(|at| **at == PENDING);
+        for at in pending_revisions(&mut self.results).chain(own) {
+            at.0 = revision.0.saturating_sub(PENDING.0 - at.0);
         }
     }
 }

@@ -43,6 +43,8 @@ struct Savepoint {
     changes: Vec<(Vec<u8>, Option<Option<Bytes>>)>,
     /// The length of `Batch::history` at the savepoint.
     history: usize,
+    /// The savepoint that a rollback to this one reinstates.
+    enclosing: Option<Box<Savepoint>>,
 }
 
 /// An open batch. Dropping it without calling [`Batch::finish`] undoes its in-memory changes.
@@ -65,6 +67,8 @@ pub(crate) struct Batch<'a> {
     /// The size of the removed idempotency keys and their outcomes, which have no history.
     pub(crate) expired_bytes: u64,
     savepoint: Option<Savepoint>,
+    /// The [work](WriteSet::work) of all that has been rolled back.
+    pub(super) undone_work: usize,
     /// Leaves that are appended to the chain in `state` when the batch finishes.
     pub(super) new_leaves: NewLeaves,
     /// The writes of the current entry so far.
@@ -128,6 +132,7 @@ impl<'a> Batch<'a> {
             expired_bytes: 0,
             copies: BTreeSet::new(),
             savepoint: None,
+            undone_work: 0,
             spilled: None,
             deltas: Vec::new(),
             held: None,
@@ -390,7 +395,8 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Sets a savepoint. Later changes to pairs, the digest and the state record's counters can be rolled back.
+    /// Sets a savepoint. Later changes to pairs, the digest and the state record's counters can be rolled back. It may
+    /// be set within another one, if it is rolled back.
     pub(super) fn set_savepoint(&mut self) {
         self.savepoint = Some(Savepoint {
             digest: self.state.digest,
@@ -401,6 +407,7 @@ impl<'a> Batch<'a> {
             retained_bytes: self.retained_bytes,
             changes: Vec::new(),
             history: self.history.len(),
+            enclosing: self.savepoint.take().map(Box::new),
         });
     }
 
@@ -415,6 +422,8 @@ impl<'a> Batch<'a> {
     /// Panics if there is no savepoint.
     pub(super) fn roll_back(&mut self) {
         let savepoint = self.savepoint.take().expect("TXN-1: a rollback needs a savepoint");
+        self.savepoint = savepoint.enclosing.map(|enclosing| *enclosing);
+        self.undone_work += self.written.work();
         self.state.digest = savepoint.digest;
         self.state.data_bytes = savepoint.data_bytes;
         self.state.extension.due_pairs = savepoint.due_pairs;

@@ -198,8 +198,9 @@ pub(super) fn stored_outcome(batch: &Batch, entry: &LogEntry) -> Result<Option<B
         | Command::Sweep
         | Command::Advance { .. }
         | Command::Release { .. } => encode(&Outcome::Ticked).into(),
-        Command::Split { .. } | Command::Commit(_) => encode(&Outcome::Unsupported).into(),
+        Command::Split { .. } | Command::Commit(_) | Command::CommitSeries(_) => encode(&Outcome::Unsupported).into(),
         Command::Hold(hold) => dedup::stored_outcome(batch, hold.origin)?,
+        Command::HoldSeries(series) => dedup::stored_outcome(batch, series.origin)?,
         Command::Round(round) => {
             encode(&two_phase::rounds::stored_outcome(batch, &round, after_stamp(payload).0, entry.position)?).into()
         }
@@ -250,8 +251,10 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
         Command::BeginSplit(_) if batch.state.etcd.is_some() => encode(&Outcome::Unsupported).into(),
         Command::BeginSplit(request) => encode(&split::begin(batch, *request, context.range)?).into(),
         Command::Hold(hold) => two_phase::hold::run(batch, &hold, context)?,
+        Command::HoldSeries(series) => two_phase::series::run(batch, &series, context)?,
         Command::Release { id } => {
             two_phase::release(batch, id)?;
+            two_phase::conflicts::end_turn(batch, id)?;
             encode(&Outcome::Ticked).into()
         }
         Command::Round(round) if batch.state.decides_transactions() => {
@@ -259,7 +262,9 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
         }
         // The part has already been applied.
         Command::Finish { .. } if batch.state.uses_tickets() => encode(&Outcome::Ticked).into(),
-        Command::Commit(_) | Command::Round(_) | Command::Finish { .. } => encode(&Outcome::Unsupported).into(),
+        Command::Commit(_) | Command::CommitSeries(_) | Command::Round(_) | Command::Finish { .. } => {
+            encode(&Outcome::Unsupported).into()
+        }
         Command::EndSplit { child } => {
             split::end(&mut batch.state, child);
             encode(&Outcome::Ticked).into()

@@ -103,7 +103,9 @@ pub(super) fn clocking(
         None if state.uses_tickets() => match command {
             // A recovery need not skip revisions, because the lost replicas took theirs from tickets.
             Command::Advance { to: Revision(0) } => Clocking::Unchanged,
-            _ if is_write(command) || matches!(command, Command::Advance { .. } | Command::Hold(_)) => {
+            _ if is_write(command)
+                || matches!(command, Command::Advance { .. } | Command::Hold(_) | Command::HoldSeries(_)) =>
+            {
                 Clocking::NeedsTicket(clock)
             }
             _ => Clocking::Unchanged,

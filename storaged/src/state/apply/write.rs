@@ -131,6 +131,11 @@ impl WriteSet {
         self.limits.keys.saturating_sub(self.writes.len())
     }
 
+    /// Returns the number of keys that were written, counted or sorted. Each KiB of their values counts as a further one.
+    pub(super) fn work(&self) -> usize {
+        self.writes.len() + self.scanned.0 + (self.scanned.1 + self.superseded_bytes) / 1024
+    }
+
     /// Returns whether further deletes should be bulk deletes. This does not affect any outcome.
     pub(super) fn is_large(&self) -> bool {
         self.writes.len() >= if cfg!(test) { 4 } else { 4096 } || self.key_bytes + self.superseded_bytes >= 4 << 20

@@ -7,6 +7,7 @@
 //! this module and the decoders of stored data compare levels.
 
 mod before_level_5;
+mod before_level_6;
 mod etcd_at_level_4;
 
 use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, MIN_LEVEL, MONOTONIC_LEVEL, PARTITION_LEVEL, WATCH_LEVEL};

@@ -31,7 +31,7 @@ impl Spans {
     }
 
     /// Returns the first span that has a key of `[start, end)`.
-    fn first_in(&self, start: &[u8], end: &[u8]) -> Option<&Span> {
+    pub(crate) fn first_in(&self, start: &[u8], end: &[u8]) -> Option<&Span> {
         let first = self.0.get(self.0.partition_point(|(_, own_end)| !is_before(start, own_end)))?;
         (is_before(start, end) && is_before(&first.0, end)).then_some(first)
     }
@@ -120,6 +120,17 @@ impl Footprint {
         leases.sort_unstable();
         leases.dedup();
         Footprint { used: Spans::new(read), written: Spans::new(written), leases, idempotency: None }
+    }
+
+    /// Returns the keys and leases of all these footprints.
+    pub(crate) fn sum(all: impl Iterator<Item = Footprint>) -> Footprint {
+        let (mut read, mut written, mut leases) = (Vec::new(), Vec::new(), Vec::new());
+        for footprint in all {
+            read.extend(footprint.used.0);
+            written.extend(footprint.written.0);
+            leases.extend(footprint.leases);
+        }
+        Footprint::new(read, written, leases)
     }
 
     /// Adds the keys and leases of another footprint.

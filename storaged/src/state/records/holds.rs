@@ -68,7 +68,7 @@ pub(crate) struct Claim {
 pub(crate) enum Wanted {
     /// An ordinary write or an expiry needs these keys.
     Keys(Span),
-    /// A part needs to write these keys. This bars only the parts that read them.
+    /// Below level 6, a part needs to write these keys. This bars only the parts that read them.
     KeysForPart(Span),
     /// The lease is to be closed.
     Lease(u64),
@@ -76,6 +76,9 @@ pub(crate) enum Wanted {
     Partition,
     /// A recovered partition must repeat a split whose child already serves its keys. This bars all writes (REC-3).
     MissedSplit,
+    /// A family of attempts waits for these keys. This bars the conflicting parts of the families whose first such claim
+    /// is later in the list, or that have none (TXN-13). Since level 6.
+    Turn { id: TxnId, span: Span, writes: bool },
 }
 
 /// A hold in memory.

@@ -1,18 +1,19 @@
 //! Decides whether a command has to wait for a hold (TXN-2).
 //!
 //! The state machine has no queue. A command that has to wait is rejected, and its sender repeats it. The command leaves
-//! a claim, which bars new holds of what it needs until it succeeds or the claim lapses.
+//! a claim, which bars new holds of what it needs until it succeeds or the claim lapses. The claims of parts are
+//! *turns*: they bar only those who have come later, so parts get their keys in the order of arrival (TXN-13).
 
 use crate::state::apply::batch::Batch;
 use crate::state::apply::expiry_targets;
 use crate::state::error::StoreError;
 use crate::state::keys;
-use crate::state::records::footprint::{Contended, Footprint, record_name};
+use crate::state::records::footprint::{Contended, Footprint, Span, record_name};
 use crate::state::records::holds::{Claim, Holds, Wanted};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{IdempotencyKey, Outcome};
-use mareedb_ipc::wire::stable::two_phase::{HOLD_MS, Hold};
+use mareedb_ipc::wire::stable::two_phase::{HOLD_MS, Hold, TxnId};
 use mareedb_planted::planted;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use std::sync::Arc;
 /// The lifetime of a claim on keys or a lease, in logged time. It must outlast the sender's next attempt, which takes
 /// several round trips. So does the commit of a transaction, so it equals the lifetime of a first hold.
 const CLAIM_MS: u64 = HOLD_MS;
-/// The lifetime of a part's claim. It is short, because its next attempt may be queued behind a part that it bars.
+/// The lifetime of a part's claim below level 6. It is short, because its next attempt may be queued behind a part that it bars.
 const PART_CLAIM_MS: u64 = 100;
 /// The lifetime of a claim on the whole partition. It outlasts first holds, because a leader repeats a split less often.
 const PARTITION_CLAIM_MS: u64 = HOLD_MS * 3 / 2;
@@ -67,9 +68,45 @@ fn store_claims(batch: &mut Batch, claims: Vec<Claim>) -> Result<(), StoreError>
 
 fn key_bytes(wanted: &Wanted) -> usize {
     match wanted {
-        Wanted::Keys((start, end)) | Wanted::KeysForPart((start, end)) => start.len() + end.len(),
+        Wanted::Keys((start, end)) | Wanted::KeysForPart((start, end)) | Wanted::Turn { span: (start, end), .. } => {
+            start.len() + end.len()
+        }
         Wanted::Lease(_) | Wanted::Partition | Wanted::MissedSplit => 0,
     }
+}
+
+fn has_capacity(claims: &[Claim], wanted: &Wanted) -> bool {
+    let bytes = claims.iter().map(|claim| key_bytes(&claim.wanted)).sum::<usize>() + key_bytes(wanted);
+    claims.len() < CLAIMS_MAX && bytes <= CLAIMED_BYTES_MAX
+}
+
+fn is_turn_of(claim: &Claim, own: TxnId) -> bool {
+    matches!(claim.wanted, Wanted::Turn { id, .. } if id.is_related_to(own))
+}
+
+/// Extends the turn of a part that is blocked, without losing its place, and adds the keys that it waits for.
+fn keep_turn(batch: &mut Batch, id: TxnId, own: &Footprint, span: Option<Span>) -> Result<(), StoreError> {
+    planted!(WritersStarve => return Ok(()));
+    let (mut claims, until_ms) = (batch.state.holds.claims.clone(), batch.state.logged_ms.saturating_add(CLAIM_MS));
+    let mut missing = span;
+    for claim in claims.iter_mut().filter(|claim| is_turn_of(claim, id)) {
+        claim.until_ms = until_ms;
+        if let Wanted::Turn { span, writes, .. } = &mut claim.wanted {
+            // The members of a series can change while it waits.
+            *writes = own.written.overlaps(&span.0, &span.1);
+            missing.take_if(|missing| missing == span);
+        }
+    }
+    let wanted = missing.map(|span| Wanted::Turn { id, writes: own.written.overlaps(&span.0, &span.1), span });
+    if let Some(wanted) = wanted.filter(|wanted| has_capacity(&claims, wanted)) {
+        claims.push(Claim { wanted, until_ms });
+    }
+    store_claims(batch, claims)
+}
+
+/// Drops the turn of a part that is held, or that no longer waits.
+pub(in crate::state::apply) fn end_turn(batch: &mut Batch, id: TxnId) -> Result<(), StoreError> {
+    drop_claims(batch, |claim| is_turn_of(claim, id))
 }
 
 /// Adds or extends claims.
@@ -79,13 +116,12 @@ fn claim(batch: &mut Batch, all: impl IntoIterator<Item = Wanted>) -> Result<(),
     for wanted in all {
         let is_partition = matches!(wanted, Wanted::Partition | Wanted::MissedSplit);
         let until_ms = batch.state.logged_ms.saturating_add(match wanted {
-            Wanted::Keys(_) | Wanted::Lease(_) => CLAIM_MS,
+            Wanted::Keys(_) | Wanted::Lease(_) | Wanted::Turn { .. } => CLAIM_MS,
             Wanted::KeysForPart(_) => PART_CLAIM_MS,
             Wanted::Partition | Wanted::MissedSplit => PARTITION_CLAIM_MS,
         });
         claims.retain(|claim| claim.wanted != wanted);
-        let bytes = claims.iter().map(|claim| key_bytes(&claim.wanted)).sum::<usize>() + key_bytes(&wanted);
-        if is_partition || (claims.len() < CLAIMS_MAX && bytes <= CLAIMED_BYTES_MAX) {
+        if is_partition || has_capacity(&claims, &wanted) {
             claims.push(Claim { wanted, until_ms });
         }
     }
@@ -182,20 +218,33 @@ pub(in crate::state::apply) fn check_partition(
     Ok(Some(Blocked(Bytes::new())))
 }
 
+/// Why a part has to wait, and the span of its own that is contended, if any.
+type Obstacle = (Blocked, Option<Span>);
+
+fn without_keys() -> Obstacle {
+    (Blocked(Bytes::new()), None)
+}
+
 /// Returns the reason why a transaction may not acquire a new hold yet, apart from the existing holds.
-fn barred(holds: &Holds, own: &Footprint) -> Option<Blocked> {
+fn barred(holds: &Holds, id: TxnId, own: &Footprint) -> Option<Obstacle> {
     if holds.by_id.len() >= HOLDS_MAX || holds.by_id.values().map(|it| it.bytes).sum::<usize>() >= HELD_BYTES_MAX {
-        return Some(Blocked(Bytes::new()));
+        return Some(without_keys());
     }
     // Two parts that each read what the other has claimed must not bar each other.
     let is_claimant = holds.claims.iter().any(|claim| is_satisfied_by(claim, own));
-    holds.claims.iter().find_map(|claim| match &claim.wanted {
+    let place = holds.claims.iter().position(|claim| is_turn_of(claim, id)).unwrap_or(usize::MAX);
+    planted!(TurnIgnored => let place = 0);
+    holds.claims.iter().enumerate().find_map(|(at, claim)| match &claim.wanted {
         Wanted::KeysForPart((start, end)) if is_claimant || own.written.overlaps(start, end) => None,
         Wanted::Keys((start, end)) | Wanted::KeysForPart((start, end)) => {
-            own.used.overlaps(start, end).then(|| Blocked(start.clone()))
+            own.used.first_in(start, end).map(|span| (Blocked(start.clone()), Some(span.clone())))
         }
-        Wanted::Lease(id) => own.leases.contains(id).then(|| Blocked(Bytes::new())),
-        Wanted::Partition | Wanted::MissedSplit => Some(Blocked(Bytes::new())),
+        Wanted::Turn { span: (start, end), writes, .. } => {
+            let span = if *writes { &own.used } else { &own.written }.first_in(start, end).filter(|_| at < place)?;
+            Some((Blocked(span.0.clone()), Some(span.clone())))
+        }
+        Wanted::Lease(id) => own.leases.contains(id).then(without_keys),
+        Wanted::Partition | Wanted::MissedSplit => Some(without_keys()),
     })
 }
 
@@ -203,36 +252,55 @@ fn is_satisfied_by(claim: &Claim, part: &Footprint) -> bool {
     matches!(&claim.wanted, Wanted::KeysForPart(span) if part.written.covers(span))
 }
 
-/// Checks a part that is to be held.
-pub(super) fn check_part(batch: &mut Batch, hold: &Hold, own: &Footprint) -> Result<Option<Blocked>, StoreError> {
-    let holds = &batch.state.holds;
-    let conflict = holds.others(Some(hold.id)).find_map(|other| {
+/// Returns the conflict of a part with the hold of another transaction, if any.
+fn conflict(holds: &Holds, id: TxnId, own: &Footprint) -> Option<Obstacle> {
+    let conflict = holds.others(Some(id)).find_map(|other| {
         let conflict = own.conflict_with(&other.footprint);
         planted!(HoldIgnoresHolds if matches!(conflict, Some(Contended::Keys(_))) => return None);
         planted!(RetryIgnoresHold if conflict == Some(Contended::IdempotencyKey) => return None);
         conflict
-    });
-    if let Some(conflict) = conflict {
-        let blocked = blocked_by(&conflict);
-        if let Contended::Keys(span) = conflict
-            && hold.waits
-            && own.written.covers(&span)
-        {
-            claim(batch, [Wanted::KeysForPart(span)])?;
-        }
-        return Ok(Some(blocked));
-    }
+    })?;
+    Some((blocked_by(&conflict), if let Contended::Keys(span) = conflict { Some(span) } else { None }))
+}
+
+/// Checks a part that is to be held.
+pub(super) fn check_part(batch: &mut Batch, hold: &Hold, own: &Footprint) -> Result<Option<Blocked>, StoreError> {
+    let holds = &batch.state.holds;
+    let conflict = conflict(holds, hold.id, own);
+    let is_held = conflict.is_some();
     // LEASE-11: both transactions could succeed otherwise, and the second would report a wrong revision for the end.
     let is_ended_here = |id: &u64| hold.ends_leases.binary_search(id).is_ok();
-    if !hold.ends_leases.is_empty() && holds.others(Some(hold.id)).any(|it| it.ends_leases.iter().any(is_ended_here)) {
-        return Ok(Some(Blocked(Bytes::new())));
-    }
+    let ends_twice = || {
+        !hold.ends_leases.is_empty() && holds.others(Some(hold.id)).any(|it| it.ends_leases.iter().any(is_ended_here))
+    };
     // A claim may be waiting for this very transaction, so it cannot bar a further hold.
-    if !holds.by_id.contains_key(&hold.id)
-        && let Some(blocked) = barred(holds, own)
-    {
-        return Ok(Some(blocked));
+    let barred = || if holds.by_id.contains_key(&hold.id) { None } else { barred(holds, hold.id, own) };
+    let Some((blocked, span)) = conflict.or_else(|| ends_twice().then(without_keys)).or_else(barred) else {
+        // The empty hold that collects the pieces of a large one does not use its turn.
+        let is_whole = hold.piece.is_none();
+        drop_claims(batch, |claim| is_satisfied_by(claim, own) || (is_whole && is_turn_of(claim, hold.id)))?;
+        return Ok(None);
+    };
+    if hold.waits && !batch.state.legacy().has_no_turns() {
+        keep_turn(batch, hold.id, own, span)?;
+    } else if let Some(span) = span.filter(|span| hold.waits && is_held && own.written.covers(span)) {
+        claim(batch, [Wanted::KeysForPart(span)])?;
     }
-    drop_claims(batch, |claim| is_satisfied_by(claim, own))?;
-    Ok(None)
+    Ok(Some(blocked))
+}
+
+/// Checks the keys and leases of all members of a series, which has no holds here. No claim bars it unless it `is_new`,
+/// because the claim may be waiting for the holds that it replaces.
+pub(super) fn check_series(
+    batch: &mut Batch,
+    id: TxnId,
+    own: &Footprint,
+    is_new: bool,
+) -> Result<Option<Blocked>, StoreError> {
+    let holds = &batch.state.holds;
+    let barred = || if is_new { barred(holds, id, own) } else { None };
+    match conflict(holds, id, own).or_else(barred) {
+        Some((blocked, span)) => keep_turn(batch, id, own, span).map(|()| Some(blocked)),
+        None => end_turn(batch, id).map(|()| None),
+    }
 }

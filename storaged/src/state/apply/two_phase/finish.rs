@@ -48,7 +48,7 @@ pub(in crate::state::apply) fn run(
     Ok(has_written)
 }
 
-fn apply_effects(batch: &mut Batch, hold: &HoldRecord, effects: &Effects) -> Result<(), StoreError> {
+pub(super) fn apply_effects(batch: &mut Batch, hold: &HoldRecord, effects: &Effects) -> Result<(), StoreError> {
     let cause = if hold.is_expiry { Cause::Expiry } else { Cause::Request };
     let held_ms = batch.state.extension.clock_ms.saturating_sub(hold.clock_ms);
     for held in &effects.writes {

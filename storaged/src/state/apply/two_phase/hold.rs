@@ -25,7 +25,7 @@ pub(in crate::state::apply) fn run(
     dedup::once_per_session(batch, hold.origin, context, |batch| execute(batch, hold, context))
 }
 
-fn encoded(outcome: &Outcome) -> Bytes {
+pub(super) fn encoded(outcome: &Outcome) -> Bytes {
     encode(outcome).into()
 }
 
@@ -73,7 +73,7 @@ fn add_piece(batch: &mut Batch, hold: &Hold, piece: &Piece, context: &ApplyConte
     }
 }
 
-fn new_deadline(batch: &Batch, hold: &Hold) -> Revision {
+pub(super) fn new_deadline(batch: &Batch, hold: &Hold) -> Revision {
     Revision(batch.state.clock.0.saturating_add(Revision::from_unix_ms(hold_ms(hold.times_late)).0))
 }
 
@@ -83,25 +83,30 @@ fn amend(batch: &mut Batch, hold: &Hold, change: impl FnOnce(&mut HoldRecord)) -
     let mut record = HoldRecord { deadline, ..HoldRecord::clone(&batch.state.holds.by_id[&hold.id].record) };
     change(&mut record);
     super::store(batch, hold.id, record)?;
+    Ok(amended(deadline))
+}
+
+/// Returns the outcome of a hold that leaves its transaction's part as it is.
+pub(super) fn amended(deadline: Revision) -> Outcome {
     let (success, failure) = (Branch::Done(Vec::new()), Branch::Done(Vec::new()));
-    Ok(Outcome::Held(Box::new(Held { deadline, succeeded: true, success, failure })))
+    Outcome::Held(Box::new(Held { deadline, succeeded: true, success, failure }))
 }
 
 /// Returns what a part holds, including what its transaction already holds here.
-fn footprint_of(batch: &Batch, hold: &Hold) -> Footprint {
+pub(super) fn footprint_of(hold: &Hold, earlier: Option<&HoldRecord>) -> Footprint {
     let mut footprint = Footprint::of(&hold.part);
     footprint.idempotency = hold.idempotency.as_ref().map(|key| record_name(key).to_owned());
     if hold.exclusive {
         footprint.written = footprint.used.clone();
     }
-    match batch.state.holds.by_id.get(&hold.id) {
-        Some(earlier) => footprint.including(&earlier.record.footprint),
+    match earlier {
+        Some(earlier) => footprint.including(&earlier.footprint),
         None => footprint,
     }
 }
 
 /// Returns the reason why this partition cannot hold a part, whatever else it holds.
-fn rejection(batch: &Batch, hold: &Hold, footprint: &Footprint, context: &ApplyContext) -> Option<Outcome> {
+pub(super) fn rejection(batch: &Batch, hold: &Hold, footprint: &Footprint, context: &ApplyContext) -> Option<Outcome> {
     // TXN-5: the pairs must not change during a split (PART-2), and the keys may have moved since the gateway planned.
     let is_here = footprint.used.0.iter().all(|(start, end)| context.range.covers(start, end))
         && !batch.state.partition.is_frozen();
@@ -122,20 +127,32 @@ fn rejection(batch: &Batch, hold: &Hold, footprint: &Footprint, context: &ApplyC
 }
 
 fn acquire(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Result<Outcome, StoreError> {
-    let footprint = footprint_of(batch, hold);
+    let footprint = footprint_of(hold, batch.state.holds.by_id.get(&hold.id).map(|earlier| &*earlier.record));
     if let Some(outcome) = rejection(batch, hold, &footprint, context) {
         return Ok(outcome);
     }
     if let Some(blocked) = conflicts::check_part(batch, hold, &footprint)? {
         return Ok(blocked.into());
     }
+    let (record, held) = prepare(batch, hold, (footprint, PENDING), context)?;
+    super::store(batch, hold.id, record)?;
+    Ok(Outcome::Held(Box::new(held)))
+}
+
+/// Rehearses both branches of a part at the placeholder `at`. Returns the record to store, and the results.
+pub(super) fn prepare(
+    batch: &mut Batch,
+    hold: &Hold,
+    (footprint, at): (Footprint, Revision),
+    context: &ApplyContext,
+) -> Result<(HoldRecord, Held), StoreError> {
     let succeeded = txn::comparisons_hold(batch, &hold.part)? && shared_leases::are_ending(batch, &hold.ends_leases)?;
     let (success, success_effects) = match succeeded {
-        true if hold.closed_leases.is_empty() => rehearse(batch, hold, &hold.part.success, context)?,
+        true if hold.closed_leases.is_empty() => rehearse(batch, hold, (&hold.part.success, at), context)?,
         true => rehearse_expiry(batch, hold, context)?,
         false => (Branch::Impossible, Effects::default()),
     };
-    let (mut failure, failure_effects) = rehearse(batch, hold, &hold.part.failure, context)?;
+    let (mut failure, failure_effects) = rehearse(batch, hold, (&hold.part.failure, at), context)?;
     if let (Branch::Done(success) | Branch::Cut(success), Branch::Done(results) | Branch::Cut(results)) =
         (&success, &failure)
         && !success.is_empty()
@@ -157,8 +174,7 @@ fn acquire(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Result<Out
         ends_leases: hold.ends_leases.clone(),
         pieces: Bytes::new(),
     };
-    super::store(batch, hold.id, record)?;
-    Ok(Outcome::Held(Box::new(Held { deadline, succeeded, success, failure })))
+    Ok((record, Held { deadline, succeeded, success, failure }))
 }
 
 /// Rehearses the expiry of the keys of closed leases. LEASE-11: a key that has left its lease is spared. If it made the
@@ -179,7 +195,7 @@ fn rehearse_expiry(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Re
     if closed_keys::replaces_too_much(batch, &ops)? {
         return Ok((Branch::Invalid(REPLACES_TOO_MUCH.into()), Effects::default()));
     }
-    let (mut branch, effects) = rehearse(batch, hold, &ops, context)?;
+    let (mut branch, effects) = rehearse(batch, hold, (&ops, PENDING), context)?;
     if let Branch::Done(results) = &mut branch {
         let mut executed = std::mem::take(results).into_iter();
         let result_of = |is_spared| if is_spared { Some(OpResult::Delete { deleted: false }) } else { executed.next() };
@@ -188,18 +204,18 @@ fn rehearse_expiry(batch: &mut Batch, hold: &Hold, context: &ApplyContext) -> Re
     Ok((branch, effects))
 }
 
-/// Runs a branch at the revision [`PENDING`], and rolls it back.
+/// Runs a branch at the placeholder `at`, and rolls it back.
 fn rehearse(
     batch: &mut Batch,
     hold: &Hold,
-    ops: &[Op],
+    (ops, at): (&[Op], Revision),
     context: &ApplyContext,
 ) -> Result<(Branch, Effects), StoreError> {
     if !hold.ignores_quota && !txn::within_quota(batch, ops, context.rules.quota_bytes, Some(hold.id))? {
         return Ok((Branch::QuotaExceeded, Effects::default()));
     }
     batch.set_savepoint();
-    let (clock, data_bytes) = (std::mem::replace(&mut batch.state.clock, PENDING), batch.state.data_bytes);
+    let (clock, data_bytes) = (std::mem::replace(&mut batch.state.clock, at), batch.state.data_bytes);
     let rehearsed = match txn::run_while_results_fit(batch, ops, context) {
         Ok((results, false)) => (Branch::Cut(results), Effects::default()),
         Ok((results, true)) => {

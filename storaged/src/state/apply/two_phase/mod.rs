@@ -1,12 +1,14 @@
 //! Applies the commands of transactions across partitions (ADR 70).
 //!
 //! A partition holds its part (`hold`), and later applies it at the revision that the meta group has decided (`finish`,
-//! `rounds`). In between, whatever would change the part's outcome has to wait (`conflicts`).
+//! `rounds`). In between, whatever would change the part's outcome has to wait (`conflicts`). The parts of contended
+//! transactions are held together (`series`).
 
 pub(super) mod conflicts;
 pub(super) mod finish;
 pub(super) mod hold;
 pub(super) mod rounds;
+pub(super) mod series;
 
 use super::batch::Batch;
 use crate::state::error::StoreError;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::Outcome;
 use mareedb_ipc::wire::stable::ticket::Ticket;
 use mareedb_ipc::wire::stable::two_phase::{
-    Commit, Decision, PARTICIPANTS_MAX, ROUND_COMMITS_MAX, Round, revision_in_round,
+    Commit, Decision, PARTICIPANTS_MAX, ROUND_COMMITS_MAX, Round, revision_in_round, series_of,
 };
 use mareedb_ipc::wire::{GroupId, LogPosition, Revision, encode};
 use mareedb_planted::planted;
@@ -39,9 +39,9 @@ pub(in crate::state::apply) fn run(
         forget(batch, *group, *clock)?;
     }
     let (mut outcomes, mut addressed) = (Vec::with_capacity(round.commits.len()), BTreeSet::new());
-    for (position, commit) in round.commits.iter().enumerate() {
-        outcomes.push(dedup::once_per_session(batch, commit.origin, context, |batch| {
-            Ok(encode(&decide(batch, commit, revision_in_round(base, position), &mut addressed)?).into())
+    for (position, series) in series_of(&round.commits) {
+        outcomes.push(dedup::once_per_session(batch, series[0].origin, context, |batch| {
+            Ok(encode(&decide(batch, series, (base, position), &mut addressed)?).into())
         })?);
     }
     for group in addressed {
@@ -52,29 +52,33 @@ pub(in crate::state::apply) fn run(
     Ok(Outcome::Round(outcomes))
 }
 
+/// Commits a series from a position in the round of the ticket `base`. TXN-12: it commits as a whole or not at all.
 fn decide(
     batch: &mut Batch,
-    commit: &Commit,
-    revision: Revision,
+    series: &[Commit],
+    (base, first): (Revision, usize),
     addressed: &mut BTreeSet<GroupId>,
 ) -> Result<Outcome, StoreError> {
-    let count = commit.participants.len();
-    if !(1..=PARTICIPANTS_MAX).contains(&count) {
+    let mut counts = series.iter().map(|commit| commit.participants.len());
+    if let Some(count) = counts.find(|count| !(1..=PARTICIPANTS_MAX).contains(count)) {
         return Ok(Outcome::Invalid {
             message: format!("a transaction of {count} partitions, 1 to {PARTICIPANTS_MAX}"),
         });
     }
     // TXN-3: a partition may have dropped its hold by now.
-    let is_late = revision > commit.deadline;
+    let last = revision_in_round(base, first + series.len() - 1);
+    let is_late = series.iter().any(|commit| last > commit.deadline);
     planted!(DeadlineIgnored => let is_late = false);
     if is_late {
         return Ok(Outcome::Aborted);
     }
-    for (group, decision) in commit.decisions(revision) {
-        batch.put(keys::decision(group, revision), &decision)?;
-        addressed.insert(group);
+    for (commit, position) in series.iter().zip(first..) {
+        for (group, decision) in commit.decisions(revision_in_round(base, position)) {
+            batch.put(keys::decision(group, decision.revision), &decision)?;
+            addressed.insert(group);
+        }
     }
-    Ok(Outcome::Committed { revision })
+    Ok(Outcome::Committed { revision: revision_in_round(base, first) })
 }
 
 /// REC-8: ends the sessions of a recovered meta group, which is the only group whose recovery has a stamp.
@@ -115,9 +119,9 @@ pub(in crate::state::apply) fn stored_outcome(
     at: LogPosition,
 ) -> Result<Outcome, StoreError> {
     let Some(base) = base_of(round, ticket, at.term) else { return Ok(NEEDS_TICKET) };
-    let outcome = |(position, commit): (usize, &Commit)| -> Result<Bytes, StoreError> {
+    let outcome = |(position, series): (usize, &[Commit])| -> Result<Bytes, StoreError> {
         // The leader must learn of every decision, even if the gateway has given up and its session has moved on.
-        let revision = revision_in_round(base, position);
+        let (commit, revision) = (&series[0], revision_in_round(base, position));
         if let Some(home) = commit.participants.first()
             && batch.read::<Decision>(&keys::decision(*home, revision))?.is_some_and(|it| it.id == commit.id)
         {
@@ -125,5 +129,5 @@ pub(in crate::state::apply) fn stored_outcome(
         }
         dedup::stored_outcome(batch, commit.origin)
     };
-    Ok(Outcome::Round(round.commits.iter().enumerate().map(outcome).collect::<Result<_, _>>()?))
+    Ok(Outcome::Round(series_of(&round.commits).map(outcome).collect::<Result<_, _>>()?))
 }

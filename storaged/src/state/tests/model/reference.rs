@@ -128,6 +128,8 @@ impl Model {
             | Command::Advance { .. }
             | Command::WriteAfter { .. } => unreachable!("partition commands are tested in `split`"),
             Command::Hold(_)
+            | Command::HoldSeries(_)
+            | Command::CommitSeries(_)
             | Command::Release { .. }
             | Command::Commit(_)
             | Command::Round(_)

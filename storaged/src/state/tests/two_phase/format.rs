@@ -31,6 +31,7 @@ fn hold_and_claim_encodings_are_stable() {
         [Wanted::Keys(span()), Wanted::KeysForPart(span()), Wanted::Lease(3), Wanted::Partition, Wanted::MissedSplit];
     let claims = Vec::from(wanted.map(|wanted| Claim { wanted, until_ms: 9 }));
     assert_eq!(encode(&claims), hex("05 00 0161 0162 09 01 0161 0162 09 02 03 09 03 09 04 09"));
+    assert_eq!(encode(&Wanted::Turn { id: id(7), span: span(), writes: true }), hex("05 07 0161 0162 01"));
 }
 
 #[test]

@@ -4,6 +4,7 @@ mod expiry;
 mod format;
 mod parts;
 mod rounds;
+mod series;
 mod waiting;
 
 use super::split::{CHILD, OPEN, PARENT};

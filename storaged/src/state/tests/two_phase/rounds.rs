@@ -67,6 +67,21 @@ fn txn_3_a_round_commits_each_transaction_once_and_only_within_its_deadline() {
 }
 
 #[test]
+fn txn_12_a_series_commits_once_and_as_a_whole() {
+    let mut node = meta_node();
+    let ticket = node.ticket();
+    let at = |position| Revision(node.last_ticket.0 + position);
+    let series = |number, deadline| {
+        [commit(number, CEILING), Commit { id: id(number.into()).plus(1), ..commit(number, deadline) }]
+    };
+    let (commits, [third, fourth]) = ([series(1, at(1)), series(2, at(4)), series(2, at(4))].concat(), [at(3), at(4)]);
+    let committed = Outcome::Committed { revision: third };
+    let outcomes = each_outcome(node.apply(META_GROUP, ticket, &round(commits, Vec::new())));
+    assert_eq!(outcomes, [Outcome::Aborted, committed.clone(), committed], "TXN-12");
+    assert_eq!(Vec::from_iter(stored(&node).iter().map(|decision| decision.1)), [third, fourth, third, fourth]);
+}
+
+#[test]
 fn txn_3_a_round_needs_a_ticket_of_its_term() {
     let mut node = meta_node();
     let old = node.ticket();

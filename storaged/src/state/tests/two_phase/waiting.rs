@@ -106,6 +106,38 @@ fn txn_2_overlapping_readers_do_not_starve_a_writer() {
 }
 
 #[test]
+fn txn_13_parts_get_their_keys_in_the_order_of_arrival() {
+    let mut node = split_node();
+    let attempt = |number, attempt| Hold { id: id(number).plus(attempt), waits: true, ..part(0, put("x", "v")) };
+    node.hold(CHILD, attempt(1, 0));
+    // The turns outlast their first lifetime, and the order of the retries does not matter.
+    for (count, numbers) in [[2, 3, 4], [4, 3, 2], [3, 4, 2]].into_iter().enumerate() {
+        node.elapsed_ms = 600;
+        assert!(numbers.iter().all(|number| is_blocked(&node.try_hold(CHILD, attempt(*number, count)))));
+    }
+    node.commit(CHILD, 1);
+    for barred in [part(5, get("x")), attempt(4, 3), attempt(3, 3)] {
+        assert!(is_blocked(&node.try_hold(CHILD, barred)), "TXN-13");
+    }
+    node.release_hold(CHILD, 2);
+    node.hold(CHILD, attempt(3, 0));
+    node.commit(CHILD, 3);
+    node.hold(CHILD, attempt(4, 0));
+    assert_eq!(node.pairs(CHILD, b"u"), 0);
+}
+
+#[test]
+fn at_level_5_a_part_that_waits_bars_only_readers() {
+    let mut node = Node::at_level(5);
+    node.split();
+    node.hold(CHILD, part(1, get("x")));
+    assert!(is_blocked(&node.try_hold(CHILD, Hold { waits: true, ..part(2, put("x", "v")) })));
+    node.release_hold(CHILD, 1);
+    assert!(is_blocked(&node.try_hold(CHILD, part(3, get("x")))));
+    node.hold(CHILD, part(4, put("x", "v")));
+}
+
+#[test]
 fn txn_2_a_claim_outlasts_the_retry_of_a_distant_writer() {
     let mut node = split_node();
     node.hold(CHILD, part(1, get("x")));

@@ -51,6 +51,7 @@ pub fn check_history(cluster: &Cluster) -> Vec<String> {
 fn id(checker: &str, anomaly: &str) -> &'static str {
     match checker {
         _ if anomaly == "written twice" => "ONCE-1",
+        _ if anomaly.ends_with("-revision") => "LIN-5",
         counter::NAME => "ONCE-1",
         bank::NAME | lists::NAME => "TXN-1",
         committed::NAME => "LIN-2",

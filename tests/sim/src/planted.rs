@@ -8,18 +8,21 @@ use mareedb_consensusd::bft::byzantine::Misbehaviour;
 use mareedb_planted::Fault;
 
 /// The faults in transactions across partitions that lose a part, or show it at the wrong time.
-const BREAKS_ATOMICITY: [Fault; 6] = [
+const BREAKS_ATOMICITY: [Fault; 7] = [
     Fault::HoldIgnoresHolds,
     Fault::WriteIgnoresHolds,
     Fault::GetIgnoresHolds,
     Fault::TicketTrailsRound,
     Fault::DecisionForgotten,
     Fault::StampBeforeFinish,
+    Fault::SeriesNotStacked,
 ];
 
 /// The faults that need a staged hazard.
-const NEEDS_HAZARD: [Fault; 12] = [
+const NEEDS_HAZARD: [Fault; 14] = [
     Fault::FloorIgnored,
+    Fault::ReadSkipsBatches,
+    Fault::SlowTicketUsed,
     Fault::RetryIgnoresHold,
     Fault::DeadlineIgnored,
     Fault::HoldNeverExpires,
@@ -87,6 +90,7 @@ pub fn symptoms(fault: Fault) -> &'static [&'static str] {
         Fault::SplitUnfrozen => &["PART-2"],
         Fault::TicketCached => &["LIN-3"],
         Fault::FloorIgnored => &["PART-10"],
+        Fault::ReadSkipsBatches | Fault::SlowTicketUsed => &["LIN-5"],
         Fault::SplitEndsEarly => &["PART-3"],
         Fault::SleepsUnheard => &["LIVE-8"],
         Fault::SleepsUnconfirmed => &["LIVE-9"],

@@ -1,5 +1,6 @@
 //! Tests partitions on real nodes: their effect on clients, and how they are split, spread and healed under load.
 
+mod contention;
 mod data;
 mod differential;
 mod leaders;

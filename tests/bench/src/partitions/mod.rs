@@ -5,6 +5,7 @@ mod changes;
 mod checked_load;
 mod idle;
 mod leaders;
+mod queue;
 mod transfers;
 
 use crate::output::to_text;
@@ -43,6 +44,8 @@ enum Measurement {
     Changes(changes::Args),
     /// Compare the throughput of transactions across partitions with that of transactions within one.
     Transfers(transfers::Args),
+    /// Compare the rate of a job queue whose takes cross a boundary with that of one within a partition.
+    Queue(queue::Args),
 }
 
 /// Runs the selected benchmark and prints the results.
@@ -56,6 +59,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
         Measurement::Leaders(args) => leaders::run(args, &dir).await,
         Measurement::Changes(args) => changes::run(args, &dir).await,
         Measurement::Transfers(args) => Box::pin(transfers::run(args, &dir)).await,
+        Measurement::Queue(args) => Box::pin(queue::run(args, &dir)).await,
     }
 }
 

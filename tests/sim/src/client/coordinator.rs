@@ -6,13 +6,16 @@ use super::request::WriteResult;
 use crate::gateway;
 use futures::future::{Either, join_all, select};
 use mareedb_ipc::once::{Attempt, Failure};
-use mareedb_ipc::two_phase::{Acquisition, Coordinator, End, Proposal, Retry, Step, Transaction, pause_after};
+use mareedb_ipc::two_phase::{
+    Acquisition, Coordinator, End, Proposal, Retry, Series, SeriesEnd, SeriesStep, Step, Transaction, pause_after,
+};
 use mareedb_ipc::wire::stable::command::{Command, IdempotencyKey, Outcome, Txn, encode_command};
 use mareedb_ipc::wire::stable::two_phase::{HEARTBEAT_MS, HOLD_MS, TxnId};
 use mareedb_ipc::wire::{GroupId, META_GROUP, RandomId};
 use mareedb_ipc::world::Timer;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The chances that the gateway pauses before a hold or a commit, and that it dies in any step, in thousandths. Each
@@ -25,9 +28,9 @@ impl Client {
     pub(super) async fn coordinate(&mut self, txn: Txn, key: Option<&IdempotencyKey>) -> WriteResult {
         let transaction = Transaction { txn, idempotency: key.cloned(), ..Transaction::default() };
         let (deadline, mut acquisition, mut times_blocked) = (self.deadline(), Acquisition::Parallel, 0);
-        let mut times_late = 0_u8;
+        let (mut id, mut times_late) = (TxnId(RandomId::generate()), 0_u8);
         loop {
-            let id = TxnId(RandomId::generate());
+            id = id.plus(1);
             let retry = match self.run_attempt(&transaction, id, acquisition, times_late).await {
                 Err(result) => return result,
                 Ok(End::Retry(retry)) => retry,
@@ -53,6 +56,40 @@ impl Client {
         }
     }
 
+    /// Makes one attempt to run transactions as a series, as a gateway's queue does, and returns the result of each.
+    pub(super) async fn coordinate_series(&mut self, txns: Vec<Txn>) -> Vec<WriteResult> {
+        let (mut series, count, deadline) = (Series::new(TxnId(RandomId::generate())), txns.len(), self.deadline());
+        let member = |txn| (Arc::new(Transaction { txn, ..Transaction::default() }), self.partitions());
+        series.set_members(txns.into_iter().map(member), 0);
+        let ends = loop {
+            if self.cluster.world.now_ns() > deadline {
+                series.truncate(0);
+            }
+            let (delay, proposals, is_commit) = match series.step() {
+                SeriesStep::Propose { delay, proposals } => (delay, proposals, false),
+                SeriesStep::Ready(_) => (Duration::ZERO, vec![series.commit()], true),
+                SeriesStep::End { release, end } => {
+                    self.release_all(release).await;
+                    break if let SeriesEnd::Each(ends) = end { ends } else { Vec::new() };
+                }
+            };
+            let Some(results) = self.pause_and_propose(delay, proposals).await else {
+                break vec![End::Unknown; if is_commit { count } else { 0 }];
+            };
+            results.into_iter().for_each(|(group, result)| series.on_result(group, result));
+        };
+        self.cluster
+            .world
+            .note(|| format!("client{}: a series ends: {:?}", self.number, Vec::from_iter(ends.iter().map(describe))));
+        self.refresh_routes();
+        let result = |at| match ends.get(at) {
+            Some(End::Done(result)) => WriteResult::Done(result.clone()),
+            Some(End::Unknown) => WriteResult::Unknown("the commit of the series got no response".into()),
+            end => WriteResult::Rejected(format!("{end:?}")),
+        };
+        (0..count).map(result).collect()
+    }
+
     /// Runs one attempt. If the gateway dies, returns what the client may assume about the transaction.
     async fn run_attempt(
         &mut self,
@@ -74,10 +111,7 @@ impl Client {
                 }
             };
             let is_commit = proposals[0].group == META_GROUP;
-            let pauses = self.rng.chance(if is_commit { PAUSE_CHANCES.1 } else { PAUSE_CHANCES.0 });
-            let pause_ms = if pauses { self.rng.within(HOLD_MS * 3 / 4..HOLD_MS * 2) } else { 0 };
-            Timer::after(delay + Duration::from_millis(pause_ms)).await;
-            let Some(results) = self.propose_all(proposals).await else {
+            let Some(results) = self.pause_and_propose(delay, proposals).await else {
                 let reason = format!("the gateway died while it coordinated {id}");
                 return Err(if is_commit { WriteResult::Unknown(reason) } else { WriteResult::Rejected(reason) });
             };
@@ -110,7 +144,14 @@ impl Client {
     }
 
     /// Sends the proposals of one step in parallel. Returns `None` if the gateway dies before or meanwhile.
-    async fn propose_all(&mut self, proposals: Vec<Proposal>) -> Option<Vec<(GroupId, Result<Outcome, Failure>)>> {
+    async fn pause_and_propose(
+        &mut self,
+        delay: Duration,
+        proposals: Vec<Proposal>,
+    ) -> Option<Vec<(GroupId, Result<Outcome, Failure>)>> {
+        let pauses = self.rng.chance(if proposals[0].group == META_GROUP { PAUSE_CHANCES.1 } else { PAUSE_CHANCES.0 });
+        let pause_ms = if pauses { self.rng.within(HOLD_MS * 3 / 4..HOLD_MS * 2) } else { 0 };
+        Timer::after(delay + Duration::from_millis(pause_ms)).await;
         let step_ns = self.step_ns();
         let dies_after_ns = self.rng.chance(DEATH_CHANCE).then(|| self.rng.below(2) * self.rng.below(step_ns));
         let sending: Vec<_> = proposals
@@ -151,18 +192,22 @@ impl Client {
         })
     }
 
-    /// Releases holds, but does not wait for longer than they take to expire.
     pub(super) async fn release(&mut self, id: TxnId, groups: Vec<GroupId>) {
-        let releasing: Vec<_> = groups
-            .into_iter()
-            .map(|group| {
+        self.release_all(groups.into_iter().map(|group| (group, id)).collect()).await;
+    }
+
+    /// Releases holds, but does not wait for longer than they take to expire.
+    async fn release_all(&mut self, holds: Vec<(GroupId, TxnId)>) {
+        let releasing: Vec<_> = holds
+            .iter()
+            .map(|&(group, id)| {
                 let mut sender = self.sender_to(group);
                 async move { sender.propose(encode_command(&Command::Release { id })).await.is_ok() }
             })
             .collect();
         let expired = Timer::after(Duration::from_millis(HOLD_MS));
         if let Either::Right(_) = select(pin!(join_all(releasing)), expired).await {
-            self.cluster.world.note(|| format!("client{}: {id} is not released", self.number));
+            self.cluster.world.note(|| format!("client{}: {holds:?} are not released", self.number));
         }
     }
 }

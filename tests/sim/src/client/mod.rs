@@ -224,6 +224,11 @@ impl Client {
         Client { session: self.session.clone(), routes: self.routes.clone(), leader: self.leader, ..new }
     }
 
+    /// Makes this client a process of its own in the history, so that its operations may overlap with its origin's.
+    fn into_temporary(self) -> Client {
+        Client { process: TEMPORARY + self.clients.next_temporary(), ..self }
+    }
+
     /// Returns the approximate time that a command takes to get a ticket and to be committed, in nanoseconds.
     fn step_ns(&self) -> u64 {
         (8 * self.cluster.plan.delay_us + 3 * self.cluster.plan.write_us + 500) * 1_000

@@ -40,11 +40,21 @@ fn reads(keys: &[String]) -> Vec<MicroOp> {
     keys.iter().map(|key| MicroOp::Read { key: key.clone() }).collect()
 }
 
+/// A transaction on lists that has been planned.
+struct OnLists {
+    keys: Vec<String>,
+    /// The known length of each list.
+    lengths: Vec<usize>,
+    appended: Vec<String>,
+    element: u64,
+}
+
 impl Client {
     pub(super) async fn run_transaction(&mut self) {
         let key_index = self.rng.index(self.cluster.plan.keys);
         match self.rng.below(100) {
-            0..50 => self.transact_on_lists().await,
+            0..42 => self.transact_on_lists().await,
+            42..50 => Box::pin(self.transact_in_series()).await,
             50..62 => {
                 let key = self.pick_lists(1).remove(0);
                 self.get_list(&key).await;
@@ -80,8 +90,8 @@ impl Client {
         elements
     }
 
-    /// Reads up to three lists in a transaction. It also appends to some of them, if all are in their known state.
-    async fn transact_on_lists(&mut self) {
+    /// Plans to read up to three lists in a transaction. It also appends to some of them, if all are in their known state.
+    fn plan_on_lists(&mut self) -> (OnLists, Txn) {
         let count = 1 + self.rng.index(3);
         let keys = self.pick_lists(count);
         let appended: Vec<String> = keys.iter().filter(|_| self.rng.chance(650)).cloned().collect();
@@ -98,15 +108,43 @@ impl Client {
             success: gets.iter().cloned().chain(puts).collect(),
             failure: gets,
         };
-        let mut steps = reads(&keys);
-        steps.extend(appended.iter().map(|key| MicroOp::Append { key: key.clone(), element }));
+        (OnLists { keys, lengths, appended, element }, txn)
+    }
 
-        let start_ns = self.cluster.world.now_ns();
+    async fn transact_on_lists(&mut self) {
+        let (start_ns, (planned, txn)) = (self.cluster.world.now_ns(), self.plan_on_lists());
         let result = if self.rng.chance(250) {
-            self.send_repeatedly(txn, element).await
+            self.send_repeatedly(txn, planned.element).await
         } else {
             self.send(txn, EPOCH, None).await
         };
+        let appended = planned.appended.last().filter(|_| matches!(result, WriteResult::Done(_))).cloned();
+        self.record_on_lists(start_ns, planned, result);
+        // The partitions may not have applied their parts yet.
+        if let Some(key) = appended.filter(|_| self.rng.chance(300)) {
+            self.get_list(&key).await;
+        }
+    }
+
+    /// TXN-12: runs transactions on lists, followed by moves of jobs, as one series.
+    async fn transact_in_series(&mut self) {
+        if self.boundaries().len() == 1 {
+            return self.refresh_routes();
+        }
+        let (start_ns, counts) = (self.cluster.world.now_ns(), (2 + self.rng.index(3), self.rng.index(3)));
+        let (planned, mut txns): (Vec<OnLists>, Vec<Txn>) = (0..counts.0).map(|_| self.plan_on_lists()).unzip();
+        txns.extend((0..counts.1).map(|_| self.plan_move()));
+        let mut results = self.coordinate_series(txns).await.into_iter();
+        for (planned, result) in planned.into_iter().zip(&mut results) {
+            self.fork().into_temporary().record_on_lists(start_ns, planned, result);
+        }
+        results.for_each(|result| self.check_move(result));
+    }
+
+    fn record_on_lists(&mut self, start_ns: u64, planned: OnLists, result: WriteResult) {
+        let OnLists { keys, lengths, appended, element } = planned;
+        let mut steps = reads(&keys);
+        steps.extend(appended.iter().map(|key| MicroOp::Append { key: key.clone(), element }));
         let result = match result {
             WriteResult::Done(result) => result,
             WriteResult::Rejected(reason) => return self.record(start_ns, Call::Lists(steps), Outcome::Failed(reason)),
@@ -126,10 +164,6 @@ impl Client {
         }
         steps.truncate(results.len());
         self.record(start_ns, Call::Lists(steps), Outcome::Ok(Response::Lists { results, revision: Some(revision) }));
-        // The partitions may not have applied their parts yet.
-        if let Some(key) = appended.last().filter(|_| self.rng.chance(300)) {
-            self.get_list(key).await;
-        }
     }
 
     /// ONCE-1: sends a transaction with an idempotency key through two gateways at about the same time, and then again.
@@ -181,7 +215,8 @@ impl Client {
             let Ok(items) = self.read(&get(key, Some(ticket.0))).await else { return };
             results.push(Some(self.observe(key, items.first(), Some(ticket.0), length)));
         }
-        self.record(start_ns, Call::Lists(reads(&keys)), Outcome::Ok(Response::Lists { results, revision: None }));
+        let response = Response::Lists { results, revision: Some(ticket.0) };
+        self.record(start_ns, Call::Lists(reads(&keys)), Outcome::Ok(response));
     }
 
     /// Reads every list, which shows the parts of transactions that were lost at the end of the run.
@@ -192,20 +227,30 @@ impl Client {
         }
     }
 
-    /// Creates the jobs or, if they exist, moves one to the other queue. Each job must then be in exactly one queue.
     async fn move_job(&mut self) {
+        let txn = self.plan_move();
+        let result = self.send(txn, EPOCH, None).await;
+        self.check_move(result);
+    }
+
+    /// Returns a transaction that creates the jobs or, if they exist, moves one to the other queue.
+    fn plan_move(&mut self) -> Txn {
         let from = self.rng.index(QUEUES.len());
         let (start, end) = bounds(QUEUES[from]);
         let to = Some(Move { prefix: bytes(QUEUES[1 - from]), lifetime: None, puts_back: false });
         let take = Take { start, end, order: *self.rng.pick(&[Order::Key, Order::Newest, Order::Oldest]), to };
         let ranges = QUEUES.map(bounds).map(|(start, end)| Op::Range { start, end, limit: 10 });
         let created = JOBS.iter().map(|job| format!("{}{job}", QUEUES[0])).chain([JOBS_MARKER.to_owned()]);
-        let txn = Txn {
+        Txn {
             compare: vec![has_version(JOBS_MARKER, 0)],
             success: created.map(|key| Op::Put { key: key.into(), value: Bytes::new() }).collect(),
             failure: [Op::Take(Box::new(take))].into_iter().chain(ranges).collect(),
-        };
-        let WriteResult::Done(result) = self.send(txn, EPOCH, None).await else { return };
+        }
+    }
+
+    /// Checks that each job is in exactly one queue after a move.
+    fn check_move(&self, result: WriteResult) {
+        let WriteResult::Done(result) = result else { return };
         let mut jobs = Vec::new();
         for (queue, found) in QUEUES.iter().zip(&result.results[1..]) {
             if let OpResult::Range { items, .. } = found {

@@ -6,10 +6,12 @@
 
 mod stage;
 
-use super::{Client, Clients, STAGER, get};
+use super::request::WriteResult;
+use super::{Client, Clients, EPOCH, STAGER, get};
 use crate::cluster::Cluster;
 use crate::gateway;
 use futures::future::join;
+use mareedb_history::{Call, MicroOp, Response};
 use mareedb_ipc::once::Failure;
 use mareedb_ipc::two_phase::Step;
 use mareedb_ipc::wire::gateway::{Deadline, ToConsensus};
@@ -17,7 +19,7 @@ use mareedb_ipc::wire::stable::command::{Command, IdempotencyKey, Op, Outcome, e
 use mareedb_ipc::wire::stable::partition::PartitionAction;
 use mareedb_ipc::wire::stable::two_phase::{Decision, HOLD_MS};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, Revision};
-use stage::{LAST, Stage, keys_of, sleep_ms};
+use stage::{FIRST, LAST, Stage, keys_of, sleep_ms};
 use std::rc::Rc;
 
 /// The number of late attempts after which holds last long enough for any hazard.
@@ -30,6 +32,7 @@ pub async fn stage_hazards(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64
     let mut stage = Stage::new(Client::new(cluster, clients.clone(), seed, STAGER));
     if stage.prepare().await.is_some() {
         Box::pin(read_before_delayed_write(&mut stage)).await;
+        Box::pin(get_during_delayed_write(&mut stage)).await;
         Box::pin(read_and_repeat_finish(&mut stage)).await;
         Box::pin(retry_before_commit(&mut stage)).await;
         Box::pin(give_up_during_commit(&mut stage)).await;
@@ -66,6 +69,46 @@ async fn read_before_delayed_write(stage: &mut Stage) -> Option<()> {
     if after != before {
         stage.report("PART-10", format!("{LAST} has changed at the closed revision {ticket}"));
     }
+    Some(())
+}
+
+/// LIN-5: a write's ticket is delayed until a client has read another partition at a later one, and then gets the key.
+/// The script only records the three operations, and leaves it to the list checker to find their cycle.
+async fn get_during_delayed_write(stage: &mut Stage) -> Option<()> {
+    let (cluster, group) = (stage.client.cluster.clone(), stage.group_of(LAST));
+    let (link, step_ms) = ((stage.leader(META_GROUP)?, stage.leader(group)?), stage.client.step_ns() / 1_000_000 + 10);
+    let [written, other] = [LAST, FIRST].map(|prefix| format!("{prefix}.list"));
+    let (mut writer, mut reader) = (stage.sender_to(group).into_temporary(), stage.sender_to(group).into_temporary());
+    let (mut issuer, mut lister) = (stage.sender_to(META_GROUP), stage.sender_for(FIRST).into_temporary());
+    let lists = |results, revision| mareedb_history::Outcome::Ok(Response::Lists { results, revision });
+    cluster.cut(vec![link]);
+    let append = async {
+        let (start_ns, put) = (cluster.world.now_ns(), Op::Put { key: written.clone().into(), value: "1".into() });
+        let outcome = match writer.send(put.into(), EPOCH, None).await {
+            WriteResult::Done(result) => lists(vec![None], Some(result.revision.0)),
+            WriteResult::Rejected(reason) | WriteResult::Unknown(reason) => mareedb_history::Outcome::Unknown(reason),
+        };
+        writer.record(start_ns, Call::Lists(vec![MicroOp::Append { key: written.clone(), element: 1 }]), outcome);
+    };
+    let read = async {
+        sleep_ms(step_ms).await;
+        let start_ns = cluster.world.now_ns();
+        if let Ok(ticket) = issuer.take_ticket().await
+            && lister.read(&get(&other, Some(ticket.0))).await.is_ok()
+        {
+            let listed = lists(vec![Some(Vec::new())], Some(ticket.0));
+            lister.record(start_ns, Call::Lists(vec![MicroOp::Read { key: other }]), listed);
+        }
+        sleep_ms(1).await;
+        let start_ns = cluster.world.now_ns();
+        if let Ok(items) = reader.read(&get(&written, None)).await {
+            let got = lists(vec![Some(items.iter().map(|_| 1).collect())], None);
+            reader.record(start_ns, Call::Lists(vec![MicroOp::Read { key: written.clone() }]), got);
+        }
+        let delayed = cluster.network.borrow_mut().heal(vec![link]);
+        cluster.send_held(delayed);
+    };
+    Box::pin(join(append, read)).await;
     Some(())
 }
 

@@ -21,7 +21,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// The prefix of the keys in the first partition.
-const FIRST: &str = "b.hazard";
+pub(super) const FIRST: &str = "b.hazard";
 /// The prefix of the keys in the last partition, and the key that its ordinary writes use.
 pub(super) const LAST: &str = "t.hazard";
 /// The time after which a script stops waiting for a split or a new leader.

@@ -33,8 +33,8 @@ byte pending[2], replaceable, passed;
 #define SELF (1 << _pid)
 
 /*
- * For the assertions only: the highest revision that a client can have seen, and the one up to which the list or the get
- * has taken a partition to be complete.
+ * For the assertions only: the highest revision that a client can have seen, and the one up to which the list or the
+ * get has taken a partition to be complete.
  */
 byte seen;
 byte listed[2];

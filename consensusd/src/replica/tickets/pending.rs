@@ -1,9 +1,9 @@
 //! Tracks the batches for which a partition's reads have to wait (LIN-5).
 //!
-//! A batch's place among the revisions is fixed when the meta leader issues its ticket, long before it commits. A client
-//! may see a higher revision elsewhere in between, and its next read must then include the batch. The leader cannot know
-//! when a ticket is issued, so a batch is *pending* from before its request until it has its outcomes. One that requests
-//! its ticket after a read has arrived gets revisions above all that the reader has seen.
+//! A batch's place among the revisions is fixed when the meta leader issues its ticket, long before it commits. A
+//! client may see a higher revision elsewhere in between, and its next read must then include the batch. The leader
+//! cannot know when a ticket is issued, so a batch is *pending* from before its request until it has its outcomes. One
+//! that requests its ticket after a read has arrived gets revisions above all that the reader has seen.
 
 use futures::future::{Either, select};
 use mareedb_planted::planted;

@@ -126,8 +126,8 @@ impl Stamper {
         in_same_term(raft, turn)
     }
 
-    /// Takes a ticket above a revision, and only then waits for a turn, so that no batch waits for this ticket. Reads do
-    /// not wait for it either, so the turn must change only keys that are held.
+    /// Takes a ticket above a revision, and only then waits for a turn, so that no batch waits for this ticket. Reads
+    /// do not wait for it either, so the turn must change only keys that are held.
     pub(in crate::replica) async fn turn_after_ticket(
         &self,
         raft: &Raft,

@@ -224,7 +224,8 @@ impl BackupService {
         if moment.data_bytes == 0 && etcd.is_none_or(|etcd| etcd.data_bytes == 0) {
             self.check_no_data_awaited(etcd_missing, deadline).await?;
         }
-        // A restore derives its revisions from this time. A backup is worth more than an exact one, so it does not fail.
+        // A restore derives its revisions from this time. A backup is worth more than an exact one, so it does not
+        // fail.
         let cluster_time = self.router.cluster_time_ms(deadline.min(Instant::now() + CLUSTER_TIME_WAIT)).await;
         let taken_unix_ms = cluster_time.unwrap_or_else(|_| wall_ms());
         Ok(v1::BackupMoment {

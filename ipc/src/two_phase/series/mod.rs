@@ -4,8 +4,8 @@
 //! partition cannot know their effects, because those depend on other partitions, so it guesses. The next pass corrects
 //! the guesses, and repeats everything else.
 //!
-//! **Invariant.** TXN-12: a member commits only together with all earlier ones, and only if the last pass has held it in
-//! exactly the state that they leave.
+//! **Invariant.** TXN-12: a member commits only together with all earlier ones, and only if the last pass has held it
+//! in exactly the state that they leave.
 
 mod member;
 

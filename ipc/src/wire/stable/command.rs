@@ -390,8 +390,8 @@ pub enum Outcome {
     Aborted,
     /// The encoded outcome of each [series](series_of) of a [`Command::Round`].
     Round(Vec<Bytes>),
-    /// A [`Command::HoldSeries`] was applied. For each of its first members, this has the encoded outcomes of its holds,
-    /// up to the first that is not [`Outcome::Held`]. The other members are not held. Since level 6.
+    /// A [`Command::HoldSeries`] was applied. For each of its first members, this has the encoded outcomes of its
+    /// holds, up to the first that is not [`Outcome::Held`]. The other members are not held. Since level 6.
     SeriesHeld(Vec<Vec<Bytes>>),
 }
 

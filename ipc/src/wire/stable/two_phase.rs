@@ -255,8 +255,8 @@ pub struct Round {
 }
 
 /// Divides commits into series, each with the position of its first commit. A series has one origin and consecutive
-/// ids. It commits as a whole, and has one outcome, with the revision of its first commit. Below level 6, each series has
-/// only one commit.
+/// ids. It commits as a whole, and has one outcome, with the revision of its first commit. Below level 6, each series
+/// has only one commit.
 pub fn series_of(commits: &[Commit]) -> impl Iterator<Item = (usize, &[Commit])> {
     let all = commits.chunk_by(|earlier, next| next.origin == earlier.origin && next.id == earlier.id.plus(1));
     all.scan(0, |position, series| Some((std::mem::replace(position, *position + series.len()), series)))

@@ -131,7 +131,8 @@ impl WriteSet {
         self.limits.keys.saturating_sub(self.writes.len())
     }
 
-    /// Returns the number of keys that were written, counted or sorted. Each KiB of their values counts as a further one.
+    /// Returns the number of keys that were written, counted or sorted. Each KiB of their values counts as a further
+    /// one.
     pub(super) fn work(&self) -> usize {
         self.writes.len() + self.scanned.0 + (self.scanned.1 + self.superseded_bytes) / 1024
     }

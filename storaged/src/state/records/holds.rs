@@ -76,8 +76,8 @@ pub(crate) enum Wanted {
     Partition,
     /// A recovered partition must repeat a split whose child already serves its keys. This bars all writes (REC-3).
     MissedSplit,
-    /// A family of attempts waits for these keys. This bars the conflicting parts of the families whose first such claim
-    /// is later in the list, or that have none (TXN-13). Since level 6.
+    /// A family of attempts waits for these keys. This bars the conflicting parts of the families whose first such
+    /// claim is later in the list, or that have none (TXN-13). Since level 6.
     Turn { id: TxnId, span: Span, writes: bool },
 }
 

@@ -90,7 +90,8 @@ impl Client {
         elements
     }
 
-    /// Plans to read up to three lists in a transaction. It also appends to some of them, if all are in their known state.
+    /// Plans to read up to three lists in a transaction. It also appends to some of them, if all are in their known
+    /// state.
     fn plan_on_lists(&mut self) -> (OnLists, Txn) {
         let count = 1 + self.rng.index(3);
         let keys = self.pick_lists(count);

@@ -21,7 +21,8 @@ use std::sync::Arc;
 /// The lifetime of a claim on keys or a lease, in logged time. It must outlast the sender's next attempt, which takes
 /// several round trips. So does the commit of a transaction, so it equals the lifetime of a first hold.
 const CLAIM_MS: u64 = HOLD_MS;
-/// The lifetime of a part's claim below level 6. It is short, because its next attempt may be queued behind a part that it bars.
+/// The lifetime of a part's claim below level 6. It is short, because its next attempt may be queued behind a part that
+/// it bars.
 const PART_CLAIM_MS: u64 = 100;
 /// The lifetime of a claim on the whole partition. It outlasts first holds, because a leader repeats a split less often.
 const PARTITION_CLAIM_MS: u64 = HOLD_MS * 3 / 2;

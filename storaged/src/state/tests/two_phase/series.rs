@@ -94,7 +94,8 @@ fn any_transaction() -> impl Strategy<Value = Transaction> {
             1 => order().prop_map(|order| Op::Sorted { start: "a".into(), end: "y".into(), limit: 3, order }),
             2 => order().prop_map(|order| take("a", "x", order)),
             1 => order().prop_map(|order| take("x", "a", order)),
-            1 => order().prop_map(|order| Op::Take(Box::new(Take { start: "a".into(), end: "y".into(), order, to: None }))),
+            1 => order().prop_map(|order| Take { start: "a".into(), end: "y".into(), order, to: None })
+                .prop_map(|take| Op::Take(Box::new(take))),
         ]
     };
     let compare = prop::collection::vec((key(), 0..2u64).prop_map(|(key, version)| has_version(key, version)), 0..2);

@@ -166,8 +166,8 @@ fn add_real_time_order(operations: &[&Operation], observed: &Observed<'_>, pairs
     }
 }
 
-/// Adds the order that the revisions in the responses claim. Writes to different partitions may share one, and a get has
-/// none. Transitive edges are omitted.
+/// Adds the order that the revisions in the responses claim. Writes to different partitions may share one, and a get
+/// has none. Transitive edges are omitted.
 fn add_revision_order(operations: &[&Operation], pairs: &mut Vec<(Txn, Edge)>) {
     let mut places: BTreeMap<(u64, bool), Vec<Txn>> = BTreeMap::new();
     for (txn, operation) in operations.iter().enumerate() {

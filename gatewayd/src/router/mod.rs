@@ -4,6 +4,8 @@
 mod authorize;
 mod await_data;
 mod chain;
+mod cluster_time;
+mod contention;
 mod disk_space;
 mod elections;
 pub(crate) mod errors;
@@ -42,7 +44,7 @@ pub(crate) use metadata::if_metadata_is_known;
 pub(crate) use partitions::{PartitionRef, is_outdated, outdated};
 pub(crate) use scan::RangePage;
 pub use staleness::Freshness;
-pub(crate) use tickets::{Closed, TicketTime};
+pub(crate) use tickets::Closed;
 
 use crate::daemons::Calls;
 use crate::limits::admission::{Admission, Kind, Slot};
@@ -124,7 +126,7 @@ pub struct Router {
     /// The lowest limit on the elements of an etcd transaction that another member has reported.
     peers_txn_elements: std::sync::atomic::AtomicUsize,
     tickets: tickets::Tickets,
-    retry_queues: two_phase::RetryQueues,
+    contention: contention::Queues,
     lease_turns: lease_ends::Turns,
     pub(crate) checked_leases: crate::auth::CheckedLeases,
 }
@@ -136,6 +138,7 @@ pub(crate) enum Leader {
     Remote(NodeId, String),
 }
 
+#[derive(Clone)]
 pub(crate) enum AttemptError {
     /// Nothing was proposed.
     NotProposed(ErrorCode, String),
@@ -210,7 +213,7 @@ impl Router {
             is_native_filled: false.into(),
             peers_txn_elements: usize::MAX.into(),
             tickets: tickets::Tickets::default(),
-            retry_queues: two_phase::RetryQueues::default(),
+            contention: contention::Queues::default(),
             lease_turns: lease_ends::Turns::default(),
             checked_leases: crate::auth::CheckedLeases::default(),
             config,

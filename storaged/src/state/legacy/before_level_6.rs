@@ -15,4 +15,14 @@ impl Legacy {
     pub(crate) fn overwrites_jobs(self) -> bool {
         self.level < BOUNDED_LEVEL
     }
+
+    /// Below level 6, `HoldSeries` is `Unsupported`, because release 0.4.0 cannot decode it.
+    pub(crate) fn rejects_series(self) -> bool {
+        self.level < BOUNDED_LEVEL
+    }
+
+    /// Below level 6, a part that waits bars only the readers of its keys, because release 0.4.0 predates TXN-13.
+    pub(crate) fn has_no_turns(self) -> bool {
+        self.level < BOUNDED_LEVEL
+    }
 }

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until};
@@ -44,6 +45,8 @@ struct Waiter {
     times_late: u8,
     /// Whether it is known not to fit into a series.
     runs_alone: bool,
+    /// The version of the policy that last permitted it.
+    policy_version: AtomicU64,
     /// Whoever takes this decides the transaction's fate: the queue before it commits, or the request when it gives up.
     reply: Mutex<Option<oneshot::Sender<Reply>>>,
 }
@@ -132,8 +135,9 @@ impl<'a> Contender<'a> {
     ) -> Result<Turn, ApiError> {
         let (key, (reply, mut replied)) = (self.key.clone().unwrap_or_default(), oneshot::channel());
         let (transaction, reply) = (Arc::new(self.transaction.clone()), Mutex::new(Some(reply)));
-        let runs_alone = self.runs_alone;
-        let waiter = Waiter { transaction, partitions, connected_at, deadline, times_late, runs_alone, reply };
+        let (runs_alone, policy_version) = (self.runs_alone, AtomicU64::new(self.router.access.version()));
+        let waiter =
+            Waiter { transaction, partitions, connected_at, deadline, times_late, runs_alone, policy_version, reply };
         let waiter = Withdrawal(Arc::new(waiter));
         self.router.enqueue(&key, waiter.0.clone());
         let reply = loop {
@@ -148,11 +152,13 @@ impl<'a> Contender<'a> {
                 }
                 break replied.try_recv().ok();
             }
-            if waiter.0.is_waiting()
-                && let Err(denial) = allow_retry().await
-                && waiter.0.take_reply().is_some()
-            {
-                return Err(denial);
+            if waiter.0.is_waiting() {
+                let policy_version = self.router.access.version();
+                match allow_retry().await {
+                    Ok(()) => waiter.0.policy_version.store(policy_version, Ordering::Relaxed),
+                    Err(denial) if waiter.0.take_reply().is_some() => return Err(denial),
+                    Err(_) => {}
+                }
             }
         };
         Ok(match reply {

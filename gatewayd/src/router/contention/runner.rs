@@ -11,6 +11,7 @@ use mareedb_ipc::wire::stable::command::BOUNDED_LEVEL;
 use mareedb_ipc::wire::stable::two_phase::{HEARTBEAT_MS, SERIES_MAX, TxnId};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -66,9 +67,11 @@ impl Router {
         }
     }
 
-    /// ONCE-2: a transaction whose connection predates a pause runs alone, which rejects it.
+    /// ONCE-2: a transaction whose connection predates a pause runs alone, which rejects it. ACCESS-2: one that has not
+    /// been checked against the current policy runs alone too, which checks it.
     fn may_join_series(&self, waiter: &Waiter) -> bool {
         !waiter.runs_alone
+            && waiter.policy_version.load(Ordering::Relaxed) == self.access.version()
             && self.pauses.permit(waiter.connected_at).is_some()
             && self.view().is_some_and(|view| view.level >= BOUNDED_LEVEL)
     }

@@ -93,7 +93,8 @@ impl NodeReport {
     pub fn decode(bytes: &[u8]) -> Result<NodeReport, WireError> {
         let (report, rest): (NodeReport, _) = decode_first(bytes)?;
         let (placement, rest) = if rest.is_empty() { (NodePlacement::default(), rest) } else { decode_first(rest)? };
-        let (partitions_max, obstacles, progress) = if rest.is_empty() { Default::default() } else { decode_first(rest)?.0 };
+        let (partitions_max, obstacles, progress) =
+            if rest.is_empty() { Default::default() } else { decode_first(rest)?.0 };
         Ok(NodeReport { placement, partitions_max, obstacles, progress, ..report })
     }
 

@@ -189,7 +189,8 @@ async fn live_24_all_nodes_serve_all_partitions_while_a_link_is_cut() {
     let testbed = healthy(test_cluster_at(network.placements())).await;
     let nodes = &testbed.cluster.nodes;
     run_ok(&nodes[0], &["partition", "split", "m"]);
-    let cuts: [(fn(&mut Link), bool); 2] = [(|link| link.cut = true, true), (|link| link.drop_initiated = true, false)];
+    type Cut = fn(&mut Link);
+    let cuts: [(Cut, bool); 2] = [(|link| link.cut = true, true), (|link| link.drop_initiated = true, false)];
     for (round, (cut, is_both_ways)) in cuts.into_iter().enumerate() {
         // The same node is in the middle both times, because the ends are on probation afterwards.
         let [one, other, middle] = if round == 0 { [0, 1, 2] } else { [1, 0, 2] };

@@ -42,7 +42,7 @@ impl Nodes {
                 let heard = heard.filter(|(node, _)| *node != me && !self.cut.contains(&(*node, me)));
                 let peers = Vec::from_iter(heard.map(|(node, (report, accepts))| Peer {
                     node: NodeId(node),
-                    progress: Some(report).filter(|_| self.old != Some(node)),
+                    progress: (self.old != Some(node)).then_some(report),
                     accepts_leadership: *accepts,
                 }));
                 let voters = [META_GROUP, GROUP].map(|group| (group, members.clone())).into();

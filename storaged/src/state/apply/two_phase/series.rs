@@ -15,6 +15,7 @@ use crate::state::records::holds::HoldRecord;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{CompareTarget, Outcome};
+use mareedb_ipc::wire::stable::expiry::renamed;
 use mareedb_ipc::wire::stable::two_phase::{
     Branch, FIRST_PENDING, Guess, Held, Hold, HoldSeries, MEMBER_HOLDS_MAX, Member, PENDING, SERIES_BYTES_MAX,
     SERIES_MAX, TxnId, pending_revisions,
@@ -96,7 +97,8 @@ impl Stack<'_> {
             }
             let rehearsed = self.rehearse(batch, member, at)?;
             bytes += rehearsed.outcomes.iter().map(Bytes::len).sum::<usize>();
-            if bytes > SERIES_BYTES_MAX {
+            let lacks_revision = rehearsed.held.as_ref().is_some_and(|(record, _)| names_placeholder(record));
+            if bytes > SERIES_BYTES_MAX || (lacks_revision && !outcomes.is_empty()) {
                 break;
             }
             outcomes.push(rehearsed.outcomes);
@@ -155,6 +157,15 @@ impl Stack<'_> {
 fn compares_future(member: &Member, clock: Revision) -> bool {
     member.holds.iter().flat_map(|hold| &hold.part.compare).any(|compare| {
         matches!(compare.target, CompareTarget::CreateRevision(at) | CompareTarget::ModRevision(at) if at > clock.0)
+    })
+}
+
+/// TAKE-1: returns whether a hold renames a job after the revision of an earlier member, which is not known yet.
+fn names_placeholder(record: &HoldRecord) -> bool {
+    const DIGITS: usize = PENDING.0.ilog10() as usize + 1;
+    let last_number = |key: &[u8]| str::from_utf8(key.last_chunk::<DIGITS>()?).ok()?.parse::<u64>().ok().map(Revision);
+    record.success.writes.iter().chain(&record.failure.writes).any(|write| {
+        last_number(&write.key).is_some_and(|at| at >= FIRST_PENDING && write.key.ends_with(&renamed(&[], at)))
     })
 }
 

@@ -3,6 +3,7 @@
 use super::*;
 use mareedb_ipc::two_phase::{End, Partition, Series, SeriesEnd, SeriesStep, Transaction};
 use mareedb_ipc::wire::stable::command::{Item, Move, Order, Take};
+use mareedb_ipc::wire::stable::expiry::renamed;
 use mareedb_ipc::wire::stable::two_phase::{Commit, SERIES_BYTES_MAX, revision_in_round};
 use mareedb_ipc::wire::{META_GROUP, decode};
 use proptest::prelude::*;
@@ -162,6 +163,19 @@ fn a_series_takes_as_many_steps_as_one_transaction() {
         assert!(matches!(end, SeriesEnd::Each(ends) if ends.len() == 50));
         assert_eq!(steps, 3);
     }
+}
+
+#[test]
+fn take_1_a_job_is_renamed_after_the_revision_of_the_member_that_wrote_it() {
+    let mut node = split_node();
+    node.write(CHILD, put("x1", "running"));
+    let to = Some(Move { prefix: "x".into(), lifetime: Some(KeyLifetime::Ttl(5_000)), puts_back: true });
+    let take = Op::Take(Box::new(Take { start: "a".into(), end: "b".into(), order: Order::Key, to }));
+    let add = transaction(all_of([put("a1", "new"), put("b", "v")]));
+    let results = node.run_all(&[add, Transaction { keeps_jobs: true, ..transaction(take) }]);
+    let [Some(added), Some(taken)] = &results[..] else { panic!("{results:?}") };
+    let [OpResult::Take { moved_to, .. }] = &taken.results[..] else { panic!("{taken:?}") };
+    assert_eq!(*moved_to, Some(renamed(b"x1", added.revision)));
 }
 
 #[test]

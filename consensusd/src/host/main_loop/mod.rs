@@ -326,7 +326,7 @@ impl Host {
         let Host { node, mode, .. } = self;
         if node.health.progress.is_check_due(now) {
             let work = match mode {
-                Mode::Raft(raft) => raft.work(now),
+                Mode::Raft(raft) => raft.work(node, now),
                 Mode::Bft(bft) => {
                     Work { backlogs: bft.validator().map(Group::backlogs).unwrap_or_default(), ..Work::default() }
                 }

@@ -94,7 +94,7 @@ impl RaftMode {
     }
 
     /// Returns the work that is waiting. A sleeping replica has none.
-    pub(super) fn work(&mut self, now: u64) -> Work {
+    pub(super) fn work(&mut self, node: &Node, now: u64) -> Work {
         if self.ticket_probe.fires(now, TICKET_PROBE_MS) {
             self.tickets.probe();
         }
@@ -102,7 +102,13 @@ impl RaftMode {
         let tickets = meta.and_then(|meta| self.tickets.backlog(meta));
         let backlogs = Vec::from_iter(self.groups.awake().flat_map(Group::backlogs).chain(tickets));
         let replicas = backlogs.iter().filter_map(|backlog| self.groups.get(backlog.group));
-        let voters = replicas.map(|replica| (replica.group(), voting_nodes(replica))).collect();
+        // A quarantined replica skips its entries, so it never waits and would seem to get further (LIVE-23).
+        let serving_voters = |replica: &Replica| {
+            let mut voters = voting_nodes(replica);
+            voters.retain(|voter| !node.tamperlock.is_quarantined_in(replica.group(), *voter));
+            voters
+        };
+        let voters = replicas.map(|replica| (replica.group(), serving_voters(replica))).collect();
         Work { backlogs, voters, meta_leader: meta.and_then(Replica::leader_node) }
     }
 

@@ -12,7 +12,7 @@ const FIRST_MS: u64 = 300;
 /// later faults would hit a cluster that serves no load.
 const STORM_MS: u64 = 8_000;
 const STORM_PERIOD_MS: u64 = 20_000;
-/// The share of long faults among those that can be long. A storm has none, because they would fill its pauses.
+/// The share of long faults among those that can be long. A storm lengthens none, as they would fill its pauses.
 const LONG_PERCENT: u64 = 33;
 /// The additional pause after a long fault, in which its victims catch up.
 const CATCH_UP_MS: u64 = 2_000;
@@ -116,6 +116,8 @@ impl Schedule {
                 }
             }
             at_ms = match manner {
+                // A fault that is always long ends the storm. Further faults would excuse what it is meant to show.
+                Pattern::Storm if first.for_ms >= LONG_MS.0 => (ends_ms + pause_ms).next_multiple_of(STORM_PERIOD_MS),
                 Pattern::Storm if (at_ms + pause_ms) % STORM_PERIOD_MS < STORM_MS => at_ms + pause_ms,
                 Pattern::Storm => (at_ms + pause_ms).next_multiple_of(STORM_PERIOD_MS),
                 Pattern::Alone | Pattern::Pairs => {
@@ -220,6 +222,12 @@ mod tests {
         let storm = schedules.find(|schedule| schedule.manner == Pattern::Storm).unwrap();
         assert!(storm.injections.iter().all(|injection| injection.at_ms % STORM_PERIOD_MS < STORM_MS));
         assert!(storm.injections.iter().any(|injection| injection.at_ms > 2 * STORM_PERIOD_MS));
+    }
+
+    #[test]
+    fn a_long_fault_ends_a_storm() {
+        let schedule = Schedule::new(1, 3, 12_000, &parse_list("apply-freeze").unwrap());
+        assert_eq!((schedule.manner, schedule.injections.len()), (Pattern::Storm, 1));
     }
 
     #[test]

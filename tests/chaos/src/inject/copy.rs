@@ -61,7 +61,7 @@ impl ActiveFault<'_> {
         // Removal can fail if the copy was moved.
         let _ = block_in_place(|| fs::remove_dir_all(&copy));
         cluster.release(at);
-        self.await_serving(&[at]).await;
+        self.await_verified().await;
         Some(Self::node_bit(at))
     }
 }

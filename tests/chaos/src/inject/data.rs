@@ -42,7 +42,8 @@ impl ActiveFault<'_> {
             cluster.report_violation("RUNNER", format!("{} cannot be restored: {error}", data.display()));
         }
         cluster.release(at);
-        self.await_serving(&[at]).await;
+        // The files were copied if the data directory is on a file system of its own.
+        self.await_verified().await;
         Some(Self::node_bit(at))
     }
 }

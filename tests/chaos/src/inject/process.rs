@@ -132,6 +132,21 @@ impl ActiveFault<'_> {
         }
     }
 
+    /// Waits until the target node votes again, if it runs on a copy of its files (MEM-13). Until then, the loss of
+    /// another node's disk would require a recovery. The checks after the round report a node that never does.
+    pub(super) async fn await_verified(&self) {
+        let deadline = self.cluster.deadline_after_faults(Duration::ZERO);
+        while Instant::now() < deadline {
+            if self.cluster.get_json(self.node, "/readyz").await.is_some()
+                && let Some(status) = self.cluster.get_json(self.node, "/v1/cluster").await
+                && status["reasons"].as_array().into_iter().flatten().all(|reason| reason["code"] != "DATA_COPIED")
+            {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
     /// Stops the target node gracefully, and restarts it after the fault's duration.
     pub(super) async fn restart(&self) -> Option<u64> {
         self.stop_and_hold_down(Signal::SIGTERM).await;

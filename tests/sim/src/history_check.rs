@@ -27,7 +27,7 @@ pub fn check_history(cluster: &Cluster) -> Vec<String> {
             None => RevisionScope::Group,
         },
     };
-    let mut undecided = Vec::new();
+    let (mut undecided, mut violations) = (Vec::new(), Vec::new());
     for report in all(&history, &options) {
         for open in &report.undecided {
             undecided.push(format!("{}: {}", open.object, open.why));
@@ -41,8 +41,13 @@ pub fn check_history(cluster: &Cluster) -> Vec<String> {
                 violation.explanation,
                 printed.join("\n  ")
             );
-            cluster.report_violation(id(report.checker, &violation.anomaly), message);
+            violations.push((id(report.checker, &violation.anomaly), message));
         }
+    }
+    // Only the first violation counts, and a wrong revision (LIN-3) also causes cycles that rely on revisions.
+    violations.sort_by_key(|(id, _)| *id == "LIN-5");
+    for (id, message) in violations {
+        cluster.report_violation(id, message);
     }
     undecided
 }

@@ -7,9 +7,9 @@ use crate::support::{
     light_load, metric, poll_until, put_ok, run_ok, stop, stop_and_verify, verify,
 };
 use http::Method;
-use mareedb_ipc::wire::stable::command::Rules;
+use mareedb_ipc::wire::stable::command::{Command, Rules, Stamp, encode_command};
 use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, Revision};
 use mareedb_storaged::state::{Store, StoreOptions};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::json_u64;
@@ -386,8 +386,10 @@ async fn a_forged_history_is_outvoted_at_its_first_leaf_and_healed() {
     let store = open_store(node);
     let last = store.applied(FIRST_DATA_GROUP).unwrap().last_applied;
     let (index, term) = last.map(|last| (last.index + 1, last.term)).unwrap();
-    let blank = LogEntry { position: LogPosition { term, index }, body: EntryBody::Blank };
-    store.apply(FIRST_DATA_GROUP, &[blank], 0).unwrap();
+    // A blank entry would look like the election of a leader that the others have forgotten, and be kept (TL-9).
+    let tick = Stamp { revision: Revision(revision), elapsed_ms: 0 }.prepend_to(&encode_command(&Command::Tick));
+    let forged = LogEntry { position: LogPosition { term, index }, body: EntryBody::Normal(tick) };
+    store.apply(FIRST_DATA_GROUP, &[forged], 0).unwrap();
     store.flush(FIRST_DATA_GROUP).unwrap();
     drop(store);
     let (code, text) = verify(node);

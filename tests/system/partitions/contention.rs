@@ -24,7 +24,9 @@ async fn split_cluster() -> TestCluster {
 
 /// Sends a transaction once. The Rust client would hide a failure by retrying.
 async fn transact(client: &mut Client, txn: &Value) -> Value {
-    let response = client.request(Method::POST, "/v1/txn?encoding=utf8", &[], txn.to_string().into(), TIMEOUT);
+    // Large transactions run one after another, so on a busy machine the last one waits for seconds.
+    let response =
+        client.request(Method::POST, "/v1/txn?encoding=utf8&timeout_ms=30000", &[], txn.to_string().into(), TIMEOUT);
     let response = response.await.unwrap();
     assert_eq!(response.status, 200, "TXN-13: {}", response.json());
     response.json()

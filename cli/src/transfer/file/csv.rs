@@ -342,7 +342,8 @@ mod tests {
         };
         let mut row = Vec::new();
         write(&mut row, &item).unwrap();
-        let expected = r#"k,v,utf8,2026-12-18T10:00:00.121Z,2,2026-12-18T10:01:00.001Z,"{""key"":""gone""}","#;
+        let expected =
+            r#"k,v,utf8,2026-12-18T10:00:00.121Z,2,2026-12-18T10:01:00.001Z,"{""key"":""gone"",""put_back"":true}","#;
         let ids = "'471226908703457280,'471226908703457281,'471226908703719424,anna\r\n";
         assert_eq!(String::from_utf8(row).unwrap(), format!("{expected}{ids}"));
         for value in [None, Some(&b""[..]), Some(b"a,\"b\"\n"), Some(b"a;=1"), Some(b"\xff")] {

@@ -101,7 +101,8 @@ impl Crashed {
         Content { items, crash_order, ..before }
     }
 
-    /// Starts the stopped nodes, and asserts that the cluster is whole and has every feature of format level 5.
+    /// Starts the stopped nodes, and asserts that the cluster is whole and has every feature of format level 5. Then
+    /// finalizes the upgrade.
     pub async fn assert_migrates(self, unpacked: &mut Unpacked) {
         unpacked.testbed.cluster.start_all().unwrap();
         await_healthy(&unpacked.testbed).await;
@@ -126,6 +127,12 @@ impl Crashed {
         let response = call(node, Method::POST, "/v1/txn?encoding=utf8", &[], across).await;
         assert_eq!(response.status, 200, "{response:?}");
         run_ok(node, &["put", "expiring", "v", "--ttl", "1h"]);
+        let nodes = &unpacked.testbed.cluster.nodes;
+        // In BFT mode, a quorum has to approve.
+        for node in &nodes[..if self.mode == Mode::Bft { self.quorum() } else { 1 }] {
+            await_json(node, "/v1/cluster", |status| status["notices"].to_string().contains("CAN_BE_FINISHED")).await;
+            run_ok(node, &["cluster", "finalize"]);
+        }
         await_json(node, "/v1/cluster", |status| !status["notices"].to_string().contains("UPGRADE")).await;
     }
 }

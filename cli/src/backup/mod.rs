@@ -294,6 +294,15 @@ fn rotate(older: &[PathBuf], keep: usize, new: &Summary, secret: Option<&[u8]>) 
         *sizes.entry(path.to_owned()).or_insert_with(|| backup::measure(path, &new.moment.cluster_id, secret))
     };
     let series = Series { contains: &|path| has_generated_name(path, ""), measure: &measure };
+    // The previous backup is renamed only when it would be deleted, which may be days after a mistake.
+    if let Some(previous) = older.last().filter(|_| keep > 0)
+        && measure(previous).is_some_and(|size| !size.may_be_replaced_by(Size::from(new.counts)))
+    {
+        output::to_stderr(&format!(
+            "warning: this backup has less than half of the data of {}, which will not be deleted.\n",
+            previous.display()
+        ));
+    }
     for (at, old) in older.iter().enumerate().take(older.len().saturating_sub(keep)) {
         // An overlapping run may have removed the next backup.
         let later = older[at + 1..].iter().filter_map(|next| measure(next)).chain([Size::from(new.counts)]);

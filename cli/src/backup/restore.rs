@@ -81,9 +81,9 @@ pub fn check_failure(error: mareedb_client::Error, backup: &backup::Inspected) -
             let settings = backup.required_settings().into_iter().chain(etcd_quota);
             let settings = Vec::from_iter(settings.map(|(name, value)| format!("{name} = {value}"))).join(", ");
             Failure::Api(error.with_remedy(format!(
-                "Nothing was restored. This backup needs at least {settings} (or no quota). Raise any lower \
+                "Nothing was restored or deleted. This data needs at least {settings} (or no quota). Raise any lower \
                  settings on all nodes; maree-db-server --check reports other settings that must be raised with \
-                 them. Restart the nodes, and restore again. You can lower the settings afterwards."
+                 them. Restart the nodes, and try again. You can lower the settings afterwards."
             )))
         }
         other => other,

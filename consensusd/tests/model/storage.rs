@@ -7,8 +7,8 @@
 use crate::cluster::{TIMEOUT, lock};
 use bytes::Bytes;
 use mareedb_consensusd::members::testing::apply_txn;
-use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::command::{Command, Item, Outcome, TxnResult, unstamp};
+use mareedb_ipc::wire::stable::command::{LEVEL, MIN_LEVEL};
 use mareedb_ipc::wire::stable::forwarded::{ReadError, ReadResponse};
 use mareedb_ipc::wire::stable::log::{
     COPY_RECORD, EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta,
@@ -490,6 +490,6 @@ fn apply(group: &mut Group, upto: LogPosition, results_from: u64, has_old_level:
             .map(|(index, outcome)| (*index, outcome.clone()))
             .collect()
     };
-    let level = if has_old_level { LEVEL - 1 } else { group.state.level };
+    let level = if has_old_level { MIN_LEVEL - 1 } else { group.state.level };
     StorageResponse::Applied { applied: upto, outcomes, holds: HoldStatus { level, ..HoldStatus::default() } }
 }

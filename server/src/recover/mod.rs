@@ -255,9 +255,11 @@ fn advice(survivors: &[Survivor], program: &str) -> Result<String, String> {
         )
     });
     let ahead = ahead.collect::<Vec<_>>().concat();
+    let caveat =
+        if survivors.len() == 1 { "No other node was compared, so compare any other survivor first.\n" } else { "" };
     Ok(format!(
         "{ahead}{} has most of the log: it ends at entry {index} of term {term}. Any later writes that the \
-         lost nodes acknowledged are lost.\nRun this on that node only: {program} recover apply --cluster {}\n",
+         lost nodes acknowledged are lost.\n{caveat}Run this on that node only: {program} recover apply --cluster {}\n",
         best.node, best.cluster
     ))
 }

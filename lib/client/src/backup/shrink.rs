@@ -38,7 +38,8 @@ impl Size {
     }
 
     /// Returns whether `later` has at least half as much by every measure.
-    fn may_be_replaced_by(self, later: Size) -> bool {
+    #[must_use]
+    pub fn may_be_replaced_by(self, later: Size) -> bool {
         self.0.into_iter().zip(later.0).all(|(before, after)| after >= before.div_ceil(2))
     }
 }

@@ -72,9 +72,11 @@ fn live_23_a_node_yields_for_as_long_as_it_alone_is_stuck() {
 
 #[test]
 fn live_23_no_node_yields_to_peers_that_are_as_slow() {
-    // Each replica needs 2.4 s for every entry, and the followers are not in step with the leader.
+    // Each replica needs 2.4 s for every entry, and after the first, the followers are not in step with the leader.
     let slow = |node: u64, ms: u64| waiting(GROUP, Stage::Apply, (ms + 700 * node) / 2_400);
-    assert_eq!(Nodes::new().run(60_000, slow), [None; 3]);
+    let mut nodes = Nodes::new();
+    assert_eq!(nodes.run(2_400, |_, _| waiting(GROUP, Stage::Apply, u64::MAX)), [None; 3]);
+    assert_eq!(nodes.run(60_000, slow), [None; 3]);
     // The leader needs a little longer for one entry.
     let once = |node, ms| match (node, ms) {
         (1, ..2_000) | (_, ..1_400) => waiting(GROUP, Stage::Apply, 7),

@@ -111,12 +111,13 @@ async fn all_chains(router: &Router) -> Result<Vec<ChainView>, ApiError> {
 /// because that replica could be the quarantined one.
 async fn chains_of(router: &Router, node: NodeId, group: Option<u64>) -> Result<Vec<ChainView>, ApiError> {
     let chains = all_chains(router).await?;
-    let is_unknown = |chain: &&ChainView| {
-        chain.is_unknown() && has_replica(chain, node) && group.is_none_or(|group| group == u64::from(chain.group.0))
-    };
-    if let Some(chain) = chains.iter().find(is_unknown) {
-        let message =
-            format!("no node has reported the state of partition {}; nothing was changed", chain.group.label());
+    let unknown = chains.iter().filter(|chain| chain.is_unknown() && has_replica(chain, node)).map(|chain| chain.group);
+    // After a start, this node's own replicas report one after another.
+    let view = formed_view(router)?;
+    let own = view.groups.iter().filter(|it| it.is_local() && view.me.id == Some(node)).map(|it| it.id);
+    let unreported = own.filter(|id| chains.iter().all(|chain| chain.group != *id));
+    if let Some(id) = unknown.chain(unreported).find(|id| group.is_none_or(|group| group == u64::from(id.0))) {
+        let message = format!("no node has reported the state of partition {}; nothing was changed", id.label());
         return Err(ApiError::new(ErrorCode::NotReady, message)
             .with_remedy("Retry, use a node that has a replica of the partition, or specify another group."));
     }

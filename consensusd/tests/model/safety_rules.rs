@@ -128,16 +128,16 @@ fn read_at_a_deposed_leader(cluster: &mut Cluster, round: u32) -> Result<Option<
     let (voter, rival) = ((old + 1) % 3, (old + 2) % 3);
     cluster.write(&[old], "key", &format!("old {round}"));
     cluster.settle(&[0, 1, 2]);
-    // The rival campaigns unsuccessfully, because the other voter honours the leader's lease.
-    cluster.network().cut(old, rival);
-    cluster.network().wait("the rival to lose its leader", |views| {
-        let group = data_group(views.get(&rival)?)?;
-        group.leader.is_none().then_some(())
-    });
-    let until = std::time::Instant::now() + std::time::Duration::from_millis(2 * LONG_LEASE.max_ms);
-    while std::time::Instant::now() < until {
-        std::thread::sleep(std::time::Duration::from_millis(50));
+    // The rival campaigns unsuccessfully, because the other voter honours the leader's lease. Its reports still arrive,
+    // or the leader would hand over to the voter, which reaches both (LIVE-24).
+    for (from, to) in [(old, rival), (rival, old)] {
+        let addr = format!("127.0.0.{}:7001", to + 1);
+        cluster.network().delay(from, move |to, frame| to == addr && !matches!(frame, Frame::Report(_)));
     }
+    // No event shows that the rival's own view of the lease has expired.
+    std::thread::sleep(Duration::from_millis(2 * LONG_LEASE.max_ms));
+    assert_eq!(cluster.read(old, "key"), Ok(Some(format!("old {round}"))), "the leader has changed too early");
+    cluster.network().cut(old, rival);
     cluster.network().cut(old, voter);
     break_lease(cluster, voter, rival);
     cluster.write(&[rival, voter], "key", &format!("new {round}"));

@@ -204,8 +204,12 @@ async fn live_24_all_nodes_serve_all_partitions_while_a_link_is_cut() {
             assert_writes_resume(node, "z", since).await;
             assert_writes_resume(node, "a", since).await;
         }
-        let settled = leaders(&nodes[middle]).await;
-        assert!(settled.iter().all(|(leader, _)| *leader == *nodes[middle].name), "{settled:?}");
+        // Writes may resume as soon as one end has yielded. The other end notices the cut independently.
+        let settled = poll_until(async || match leaders(&nodes[middle]).await {
+            all if all.iter().all(|(leader, _)| *leader == *nodes[middle].name) => Ok(all),
+            all => Err(format!("{all:?}")),
+        })
+        .await;
         tokio::time::sleep(HAND_BACK).await;
         assert_eq!(leaders(&nodes[middle]).await, settled, "leadership was handed back");
         for node in nodes {

@@ -3,10 +3,13 @@
 //! TL-10: it may only while a majority of the voters serves a newer state, and nobody disputes its history. The replica
 //! keeps its vote and its log, so the state that it gives up is not one that the group could need.
 
+use super::Group;
+use super::compare::ballots;
 use super::vote::Ballot;
 use crate::messages::tamperlock::ChainReport;
 use mareedb_ipc::wire::NodeId;
 use mareedb_planted::planted;
+use mareedb_trust::tiles::whole_tiles;
 use std::sync::Arc;
 
 /// Whether a majority serves a chain with more than `size` leaves. `reports` has the recent report of each voter.
@@ -19,11 +22,20 @@ pub fn is_superseded(size: u64, reports: &[Option<Arc<ChainReport>>], byzantine_
     reports.iter().flatten().filter(is_newer).count() >= needed
 }
 
-/// Whether an honest replica has signed another root than `me` for the same leaves. The local state is then evidence,
-/// and may hold the only copy of some writes (TL-9).
-pub fn is_disputed(ballots: &[Ballot], me: NodeId, byzantine_max: usize) -> bool {
-    let own = ballots.iter().find(|ballot| ballot.node == me);
-    own.is_none_or(|own| ballots.iter().filter(|ballot| ballot.root != own.root).count() > byzantine_max)
+/// Whether the first `size` leaves of the local chain are also those of the other replicas. Otherwise the local state is
+/// evidence, and may hold the only copy of some writes (TL-9).
+pub async fn is_history_shared(group: &Group, size: u64) -> bool {
+    let agree = async |size, needed| roots_agree(&ballots(group, size).await, group.me, needed, group.byzantine_max);
+    // The others may have pruned the last leaves, but they keep the roots of whole tiles.
+    agree(size, 0).await && (whole_tiles(size) == 0 || agree(whole_tiles(size), group.byzantine_max + 1).await)
+}
+
+/// Whether `needed` other replicas have signed the same root as `me`, and no honest one a different root.
+fn roots_agree(ballots: &[Ballot], me: NodeId, needed: usize, byzantine_max: usize) -> bool {
+    ballots.iter().find(|ballot| ballot.node == me).is_some_and(|own| {
+        let equal = ballots.iter().filter(|ballot| ballot.root == own.root).count();
+        equal > needed && ballots.len() - equal <= byzantine_max
+    })
 }
 
 #[cfg(test)]
@@ -67,11 +79,18 @@ mod tests {
     }
 
     #[test]
-    fn a_disputed_state_is_kept() {
-        for (roots, byzantine_max, expected) in
-            [("AAA", 0, false), ("A", 0, false), ("AAB", 0, true), ("AAAB", 1, false), ("ABBA", 1, true), ("", 0, true)]
-        {
-            assert_eq!(is_disputed(&ballots(roots, 4), NodeId(1), byzantine_max), expected, "{roots}");
+    fn a_disputed_or_unconfirmed_state_is_kept() {
+        for (roots, needed, byzantine_max, expected) in [
+            ("AAA", 1, 0, true),
+            ("A", 0, 0, true),
+            ("A", 1, 0, false),
+            ("AAB", 0, 0, false),
+            ("AAAB", 2, 1, true),
+            ("AAB", 2, 1, false),
+            ("ABBA", 0, 1, false),
+            ("", 0, 0, false),
+        ] {
+            assert_eq!(roots_agree(&ballots(roots, 4), NodeId(1), needed, byzantine_max), expected, "{roots}");
         }
     }
 }

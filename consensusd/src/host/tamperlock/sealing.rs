@@ -4,7 +4,6 @@ use super::handler::ChainHandler;
 use crate::host::events::{ChainEvent, Event};
 use crate::host::groups::{Engine, caught_up_joiners};
 use crate::replica::Replica;
-use crate::tamperlock::compare::ballots;
 use crate::tamperlock::seals::{self, Due};
 use crate::tamperlock::{Group, discard};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
@@ -61,7 +60,7 @@ impl ChainHandler<'_> {
         let (group, tree) = (group.clone(), status.tree);
         self.io.events.spawn(async move {
             if let IntegrityChange::Discard { size } = change
-                && discard::is_disputed(&ballots(&group, size).await, group.me, group.byzantine_max)
+                && !discard::is_history_shared(&group, size).await
             {
                 return Event::Chain(group.id, ChainEvent::IntegrityChanged);
             }

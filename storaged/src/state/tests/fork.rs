@@ -5,7 +5,7 @@ use super::*;
 use crate::io::injected::FreeBytes;
 use mareedb_ipc::wire::stable::command::Cause;
 use mareedb_ipc::wire::stable::tamperlock::{OperatorOrder, QuarantineCause, RebuildOrder};
-use mareedb_ipc::wire::tamperlock::IntegrityChange;
+use mareedb_ipc::wire::tamperlock::{ChainQuery, IntegrityChange};
 
 /// Creates a store with `end` entries. Each of `leaders` is the index at which a term starts, the term and its node.
 fn store_led_by(dir: &Path, leaders: &[(u64, u64, u64)], end: u64) -> Store {
@@ -65,4 +65,15 @@ fn tl_9_a_full_disk_does_not_hide_a_fork() {
     assert!(store.install_chunk(install, 0, &chunk).is_err());
     let status = store.chain_status(GROUP, None).unwrap();
     assert!(status.integrity.is_quarantined_as(&QuarantineCause::Forked) && !status.lacks_space);
+}
+
+#[test]
+fn tl_9_pruned_leaves_do_not_hide_a_fork() {
+    for (other, is_forked) in [((30, 2, 2), true), ((700, 2, 2), false)] {
+        let (source_dir, dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let (source, store) = (store_led_by(source_dir.path(), &[other], 1_500), store_led_by(dir.path(), &[], 600));
+        source.replica(GROUP).unwrap().prune(0);
+        assert!(source.query_chain(GROUP, ChainQuery::Head { size: 600 }).is_err());
+        assert_eq!(receive(&source, &store).is_err(), is_forked, "TL-9: {other:?}");
+    }
 }

@@ -9,10 +9,13 @@ use crate::state::apply::elections;
 use crate::state::chain::{ChainReader, Leaves};
 use crate::state::error::StoreError;
 use crate::state::store::{Store, quarantine};
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::stable::command::Election;
 use mareedb_ipc::wire::stable::tamperlock::{Head, QuarantineCause};
 use mareedb_ipc::wire::tamperlock::{ChainQuery, ChainQueryResponse};
 use mareedb_planted::planted;
 use mareedb_trust::leaf::{Kind, Leaf};
+use mareedb_trust::tiles::whole_tiles;
 
 /// Returns the head of the first `size` leaves, unless they are pruned or unreadable.
 fn head(chain: &ChainReader, size: u64) -> Option<Head> {
@@ -30,36 +33,51 @@ fn starts_term(chain: &ChainReader, leaf: u64) -> Option<bool> {
     }
 }
 
-/// Whether a term starts in only one of the chains at the first of `size` leaves where they are known to differ.
-fn differ_at_new_term(own: &ChainReader, other: &ChainReader, size: u64) -> bool {
+/// Returns the first of `size` leaves at which the chains are known to differ. If it is pruned in either, this is the
+/// last leaf of its tile instead, because the roots of whole tiles are never pruned.
+fn first_difference(own: &ChainReader, other: &ChainReader, size: u64) -> Option<u64> {
+    let oldest = own.leaves.oldest().max(other.leaves.oldest());
+    let differ = |size: u64| {
+        let size = if size < oldest { whole_tiles(size) } else { size };
+        head(own, size).zip(head(other, size)).is_some_and(|(own, other)| own != other)
+    };
     let (mut equal, mut different) = (0, size);
     while different - equal > 1 {
         let middle = equal.midpoint(different);
-        match head(own, middle).zip(head(other, middle)) {
-            Some((own, other)) if own != other => different = middle,
-            _ => equal = middle,
-        }
+        *if differ(middle) { &mut different } else { &mut equal } = middle;
     }
-    starts_term(own, equal).zip(starts_term(other, equal)).is_some_and(|(own, other)| own != other)
+    differ(size).then_some(equal)
 }
 
-/// Whether the states record different elections in the terms that both cover. This needs no leaves.
-fn differ_in_elections(own: &ChainReader, other: &ChainReader) -> Option<bool> {
+/// Returns each state's elections, newest first, from the first term that both still record.
+fn recent_elections(own: &ChainReader, other: &ChainReader) -> Option<[Vec<(Revision, Election)>; 2]> {
     let mut lists = [elections::read_all(&own.pin).ok()?, elections::read_all(&other.pin).ok()?];
-    let [own, other] = &lists;
-    let terms = own.last()?.1.term.max(other.last()?.1.term)..=own.first()?.1.term.min(other.first()?.1.term);
+    let first_term = lists[0].last()?.1.term.max(lists[1].last()?.1.term);
     for list in &mut lists {
-        list.retain(|(_, election)| terms.contains(&election.term));
+        list.retain(|(_, election)| election.term >= first_term);
     }
-    Some(lists[0] != lists[1])
+    Some(lists)
 }
 
-/// Whether two states result from different logs.
+/// Whether two states result, or may result, from different logs.
 fn are_forked(own: &ChainReader, other: &ChainReader) -> bool {
     planted!(ForkReplaced => return false);
     let size = own.chain.head().size.min(other.chain.head().size);
-    let is_prefix = head(own, size).is_some_and(|own| Some(own) == head(other, size));
-    !is_prefix && (differ_in_elections(own, other) == Some(true) || differ_at_new_term(own, other, size))
+    if head(own, size).is_some_and(|own| Some(own) == head(other, size)) {
+        return false;
+    }
+    let elections = recent_elections(own, other);
+    if elections.as_ref().is_some_and(|[own, other]| !own.ends_with(other) && !other.ends_with(own)) {
+        return true;
+    }
+    match first_difference(own, other, size) {
+        None => false,
+        // Any election that only one side has seen may have started the difference.
+        Some(leaf) if leaf < own.leaves.oldest().max(other.leaves.oldest()) => {
+            elections.is_none_or(|[own, other]| own != other)
+        }
+        Some(leaf) => starts_term(own, leaf).zip(starts_term(other, leaf)).is_some_and(|(own, other)| own != other),
+    }
 }
 
 impl Store {

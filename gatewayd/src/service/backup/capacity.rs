@@ -3,7 +3,7 @@
 use super::BackupService;
 use crate::auth::{Caller, Keys, ReadConsistency, Requirement};
 use crate::router::{PartitionRef, unexpected_response};
-use crate::text::{bytes, display_key};
+use crate::text::bytes;
 use crate::view::{count_voters, node_name};
 use bytes::Bytes;
 use mareedb_api::values::Power;
@@ -112,7 +112,7 @@ impl BackupService {
             if needed > quota.max(used) {
                 let place = match view.partitions().len() {
                     1 => String::new(),
-                    _ => format!(" in the partition of {}", display_key(&total.start)),
+                    _ => format!(" in {}", group.id),
                 };
                 let reason =
                     format!("at least {needed} bytes of keys and values{place} would exceed the quota of {quota}");

@@ -239,13 +239,16 @@ impl Groups {
 
     /// Samples the logs and restarts each group whose Raft instance has failed, using the same steps as at process
     /// startup. Other groups are unaffected.
-    pub(super) fn monitor(&mut self, io: &Io, now: u64) {
+    pub(super) fn monitor(&mut self, io: &Io, quarantined: &BTreeSet<GroupId>, now: u64) {
         if !self.sample.fires(now, SAMPLE_MS) {
             return;
         }
         let mut failed = Vec::new();
         for replica in &self.awake {
             let (group, status) = (&replica.group(), replica.status());
+            // A quarantined replica applies nothing, and has its own limit.
+            let has_backlog = status.applied < status.committed && !quarantined.contains(group);
+            replica.pace_catch_up(&io.storage_status_page, has_backlog);
             if let Some(failure) = &status.stopped {
                 tracing::error!(%group, reason = failure.message, "the group failed; restarting it");
                 failed.push((*group, failure.is_storage_error));

@@ -3,6 +3,7 @@
 
 mod abstention;
 pub mod append_stream;
+mod catch_up_pace;
 pub mod election_cause;
 pub mod fast_election;
 mod first_election;
@@ -31,6 +32,7 @@ use crate::storage::session::StorageSession;
 use crate::storage::unchanged::UnchangedRecords;
 use abstention::Abstention;
 use append_stream::IncomingStream;
+use catch_up_pace::CatchUpPace;
 use election_cause::ElectionCause;
 use fast_election::FastElection;
 use leader_hint::LeaderHint;
@@ -94,6 +96,7 @@ struct Shared {
     /// Whether this replica is leaving the first election to the founder.
     awaits_founder: AtomicBool,
     accept_policy: Mutex<AcceptPolicy>,
+    catch_up_pace: Mutex<CatchUpPace>,
     leader_hint: Mutex<LeaderHint>,
     rivals: Mutex<Rivals>,
     /// The last entry that storaged had applied when the replica started.
@@ -190,6 +193,7 @@ impl Replica {
             candidacy: Mutex::new(Candidacy::Yes),
             awaits_founder: AtomicBool::new(started.awaits_founder),
             accept_policy: Mutex::new(AcceptPolicy::ALL),
+            catch_up_pace: Mutex::default(),
             leader_hint: Mutex::new(LeaderHint::none()),
             recovered_applied: started.applied,
         }));

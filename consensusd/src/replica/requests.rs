@@ -179,6 +179,11 @@ impl Replica {
             {
                 Some("the replica is quarantined and its log is full")
             }
+            (_, Request::Append(request) | Request::Stream { request, .. })
+                if !self.0.catch_up_pace.lock().admits(request, rt::now()) =>
+            {
+                Some("the replica is waiting for disk space")
+            }
             _ => None,
         }
     }

@@ -2,7 +2,7 @@
 
 use super::{cli, client_at, cluster, run_ok};
 use crate::etcd::{EtcdClient, serving_etcd};
-use crate::support::{TestCluster, await_healthy, await_reason, cli_at, healthy, poll_until, stop, test_cluster};
+use crate::support::{TestCluster, await_healthy, await_reason, await_status, healthy, poll_until, stop, test_cluster};
 use mareedb_api::etcd as pb;
 use mareedb_client::{Client, Error, ErrorCode, prefix};
 use mareedb_testbed::cluster::Node;
@@ -11,6 +11,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 const SHORT_HISTORY: &str = "[storage]\nhistory_ms = 1000\n";
+const DISCARDED: &str = "discarded this node's outdated replica";
 const MIB: u64 = 1 << 20;
 
 /// Returns the total size of the tables and value files under `dir`.
@@ -213,52 +214,94 @@ async fn await_local(node: &Node, key: &str) {
     .await;
 }
 
+/// Three nodes with two partitions and 100 MB of data. The third node has a disk of its own, and is stopped.
+struct Outage {
+    // The nodes must stop before their disk is unmounted.
+    testbed: TestCluster,
+    disk: Disk,
+    _dir: tempfile::TempDir,
+}
+
+impl Outage {
+    /// `settings` are added to `[storage]` on the first two nodes. Returns `None` if file systems cannot be mounted.
+    async fn begin(settings: &str, free_bytes: u64) -> Option<Outage> {
+        let dir = tempfile::tempdir().unwrap();
+        if !Disk::is_available(dir.path()) {
+            eprintln!("SKIPPED: mounting a file system needs root");
+            return None;
+        }
+        let disk = Disk::new(&dir.path().join("image"), &dir.path().join("disk")).unwrap();
+        let mut testbed = test_cluster(3, &format!("{SHORT_HISTORY}{settings}"));
+        let third = &mut testbed.cluster.nodes[2];
+        set_data_dir(third, dir.path().join("disk/data"));
+        std::fs::write(&third.config, std::fs::read_to_string(&third.config).unwrap().replace(settings, "")).unwrap();
+        let mut testbed = healthy(testbed).await;
+        run_ok(&testbed.cluster.nodes[0], &["partition", "split", "m"]);
+        put_large(&client_at(&testbed, 0), 0..50).await;
+        await_stored(&testbed.cluster.nodes[2], 80 * MIB..u64::MAX).await;
+        stop(&mut testbed.cluster.nodes[2]);
+        // The leaders keep their logs for a member that may only be slow.
+        await_status(&testbed, |status| status["failures_tolerated"] == 0).await;
+        disk.fill(free_bytes).unwrap();
+        Some(Outage { testbed, disk, _dir: dir })
+    }
+
+    /// Writes the keys with these numbers repeatedly, and then starts the third node.
+    async fn end_after(&mut self, numbers: Range<u32>, times: u32) -> &mut Node {
+        let db = client_at(&self.testbed, 0);
+        for _ in 0..times {
+            put_large(&db, numbers.clone()).await;
+        }
+        for key in ["a-last", "z-last"] {
+            db.put(key, "").await.unwrap();
+        }
+        let third = &mut self.testbed.cluster.nodes[2];
+        third.start().unwrap();
+        third
+    }
+
+    /// Waits until the third node has caught up, and returns its log.
+    async fn await_caught_up(&self) -> String {
+        let third = &self.testbed.cluster.nodes[2];
+        for key in ["a-last", "z-last"] {
+            await_local(third, key).await;
+        }
+        await_healthy(&self.testbed).await;
+        std::fs::read_to_string(&third.log).unwrap()
+    }
+}
+
+/// TL-10
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "writes 200 MB to each of three nodes"]
+async fn a_returning_node_catches_up_on_a_disk_without_room_for_a_second_copy() {
+    let Some(mut outage) = Outage::begin("", 100 * MIB).await else { return };
+    outage.end_after(0..50, 1).await;
+    let log = outage.await_caught_up().await;
+    assert!(log.contains(DISCARDED) && !log.contains("the disk is stalled"), "{log}");
+}
+
 /// TL-10
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "writes 300 MB to each of three nodes"]
-async fn a_returning_node_catches_up_on_a_disk_without_room_for_a_second_copy() {
-    let dir = tempfile::tempdir().unwrap();
-    if !Disk::is_available(dir.path()) {
-        return eprintln!("SKIPPED: mounting a file system needs root");
-    }
-    let disk = Disk::new(&dir.path().join("image"), &dir.path().join("disk")).unwrap();
-    let mut testbed = test_cluster(3, SHORT_HISTORY);
-    set_data_dir(&mut testbed.cluster.nodes[2], dir.path().join("disk/data"));
-    let mut testbed = healthy(testbed).await;
-    let db = client_at(&testbed, 0);
-    poll_until(async || match cli_at(&testbed.cluster.nodes[0], &["partition", "split", "m"]) {
-        (0, _) => Ok(()),
-        (_, text) => Err(text),
-    })
-    .await;
-    put_large(&db, 0..50).await;
-    await_stored(&testbed.cluster.nodes[2], 80 * MIB..u64::MAX).await;
-    // The first time the data fits once, and the second time it has outgrown the disk.
-    for (fits, written) in [(true, 0..50), (false, 50..100)] {
-        let returning = &mut testbed.cluster.nodes[2];
-        stop(returning);
-        if fits {
-            disk.fill(40 * MIB).unwrap();
-        }
-        put_large(&db, written).await;
-        let keys = [format!("a-{fits}"), format!("z-{fits}")];
-        for key in &keys {
-            db.put(key.clone(), "").await.unwrap();
-        }
-        // The leaders keep their logs for a member that has only just left.
-        tokio::time::sleep(std::time::Duration::from_secs(5)).await;
-        returning.start().unwrap();
-        if !fits {
-            await_stored(returning, 0..60 * MIB).await;
-            returning.kill9().unwrap();
-            returning.start().unwrap();
-            await_reason(&testbed.cluster.nodes[0], "NO_SPACE_TO_CATCH_UP").await;
-            disk.free();
-        }
-        let returning = &testbed.cluster.nodes[2];
-        for key in &keys {
-            await_local(returning, key).await;
-        }
-        await_healthy(&testbed).await;
-    }
+async fn a_returning_node_reports_that_the_data_has_outgrown_its_disk() {
+    let Some(mut outage) = Outage::begin("", 100 * MIB).await else { return };
+    let third = outage.end_after(50..150, 1).await;
+    let has_discarded = |node: &Node| std::fs::read_to_string(&node.log).unwrap().contains(DISCARDED);
+    poll_until(async || has_discarded(third).then_some(()).ok_or_else(|| third.log_tail())).await;
+    third.kill9().unwrap();
+    third.start().unwrap();
+    await_reason(&outage.testbed.cluster.nodes[0], "NO_SPACE_TO_CATCH_UP").await;
+    outage.disk.free();
+    outage.await_caught_up().await;
+}
+
+/// LIVE-25
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "writes 400 MB to each of three nodes"]
+async fn live_25_a_returning_node_catches_up_from_a_log_that_is_larger_than_its_free_space() {
+    let Some(mut outage) = Outage::begin("log_retain_bytes = 4000000000\n", 110 * MIB).await else { return };
+    outage.end_after(0..50, 3).await;
+    let log = outage.await_caught_up().await;
+    assert!(!log.contains(DISCARDED) && !log.contains("the disk is stalled"), "LIVE-25: {log}");
 }

@@ -355,7 +355,7 @@ impl Host {
         }
         node.health.clocks.report_if_due(&node.io, &node.cluster, now);
         if let Mode::Raft(raft) = mode {
-            raft.groups_mut().monitor(&node.io, now);
+            raft.groups_mut().monitor(&node.io, node.tamperlock.quarantined(), now);
         }
     }
 

@@ -27,6 +27,11 @@ pub(crate) struct Reserve {
 }
 
 impl Store {
+    /// Returns the free space that the logs and flushes need to continue.
+    pub(super) fn working_bytes(&self) -> u64 {
+        WORKING_BYTES + (self.logs() - 1) * SEGMENT_BYTES
+    }
+
     /// Computes the reserve for the data that is stored now.
     pub(crate) fn reserve(&self) -> Reserve {
         let (mut tables, mut live_tables, mut is_pending) = (0, 0, false);
@@ -41,7 +46,7 @@ impl Store {
         if stored < DISK_RESERVE_STORED_MIN {
             return Reserve::default();
         }
-        let working = WORKING_BYTES + (self.logs() - 1) * SEGMENT_BYTES;
+        let working = self.working_bytes();
         let puts = (2 * working + tables.min(DISK_RESERVE_TABLES_MAX)).min(DISK_RESERVE_FACTOR * stored);
         let deletes = (working + live_tables.min(DISK_RESERVE_TABLES_MAX) / 2).min(puts / 2);
         Reserve { puts: puts + unflushed, deletes: if is_pending { deletes + unflushed } else { 0 } }

@@ -187,6 +187,11 @@ impl Tree {
         changes.iter_mut().map(separate).sum()
     }
 
+    /// Checks that the disk has space for `bytes` more.
+    pub(super) fn check_space(&self, bytes: u64) -> Result<(), StoreError> {
+        self.engine().check_space(bytes, Urgency::Normal)
+    }
+
     /// Starts a flush, after waiting for any flush in progress.
     pub(super) fn begin_flush(&self) -> Flush<'_> {
         Flush { tree: self, sealed: 0, _guard: self.flushing.lock() }

@@ -88,6 +88,8 @@ pub(super) struct IncomingSnapshot {
     bytes: u64,
     /// Bytes received but not yet flushed.
     unflushed_bytes: u64,
+    /// The free space that the node needs for its other work.
+    working_bytes: u64,
     last_used: Instant,
 }
 
@@ -163,6 +165,11 @@ impl IncomingSnapshot {
     }
 
     fn flush_due(&mut self) -> Result<(), StoreError> {
+        if self.unflushed_bytes > 0 {
+            // TL-10: a node whose log has no space could neither vote nor discard its outdated state. A small snapshot
+            // leaves less, because the reserve of a small database is small too.
+            self.tree.check_space(self.unflushed_bytes + self.working_bytes.min(2 * self.bytes))?;
+        }
         if self.complete || self.unflushed_bytes >= flush_threshold(self.bytes) {
             self.flush()?;
         }
@@ -343,6 +350,7 @@ impl Store {
             complete: false,
             bytes: 0,
             unflushed_bytes: 0,
+            working_bytes: self.working_bytes(),
             last_used: now(),
         };
         let incoming = Arc::new(Mutex::new(incoming));

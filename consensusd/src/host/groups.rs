@@ -248,7 +248,7 @@ impl Groups {
             let (group, status) = (&replica.group(), replica.status());
             // A quarantined replica applies nothing, and has its own limit.
             let has_backlog = status.applied < status.committed && !quarantined.contains(group);
-            replica.pace_catch_up(&io.storage_status_page, has_backlog);
+            replica.catch_up_pace().update(&io.storage_status_page, has_backlog);
             if let Some(failure) = &status.stopped {
                 tracing::error!(%group, reason = failure.message, "the group failed; restarting it");
                 failed.push((*group, failure.is_storage_error));

@@ -81,6 +81,10 @@ impl Append {
     pub fn is_empty(&self) -> bool {
         self.0.entries.is_empty()
     }
+    /// Returns whether the request has entries, all of which the group has already committed.
+    pub fn is_committed(&self) -> bool {
+        self.0.entries.last().is_some_and(|last| Some(last.log_id) <= self.0.leader_commit)
+    }
     /// Returns the size of the request's entries in the log, in bytes.
     pub fn bytes(&self) -> usize {
         request_bytes(&self.0.entries)

@@ -5,6 +5,7 @@
 //! blocks on ring space when it needs to vote. The remaining requests are queued here. There are at most
 //! `IN_FLIGHT_MAX` of them, because that is the sender's limit.
 
+use super::catch_up_pace::CatchUpPace;
 use crate::messages::raft::AppendRequest;
 use crate::raft::{Append, Raft};
 use crate::rpc::frame::{IN_FLIGHT_MAX, Response};
@@ -57,17 +58,21 @@ impl IncomingStream {
         stream: u64,
         raft: &Raft,
         link: &Arc<LogLink>,
+        pace: &Arc<CatchUpPace>,
         respond: impl Fn(Response) + Send + 'static,
     ) -> IncomingStream {
         let (open, incoming) = IncomingStream::with_queue(stream);
         let in_flight = Arc::new(InFlight::default());
         let limit = usize::try_from(link.capacity() / 4).unwrap_or(usize::MAX);
         let input = {
-            let (link, in_flight) = (link.clone(), in_flight.clone());
+            let (link, pace, in_flight) = (link.clone(), pace.clone(), in_flight.clone());
             futures::stream::unfold(incoming, move |mut incoming| {
-                let (link, in_flight) = (link.clone(), in_flight.clone());
+                let (link, pace, in_flight) = (link.clone(), pace.clone(), in_flight.clone());
                 async move {
                     let request = incoming.recv().await?;
+                    if request.is_committed() && !pace.admits(request.bytes(), || incoming.is_closed()).await {
+                        return None;
+                    }
                     if !request.is_empty() {
                         in_flight.wait_below(limit).await;
                         link.uncongested().await;

@@ -3,47 +3,47 @@
 //! The leader sends entries faster than they can be applied and their garbage collected. A log that has filled the disk
 //! can never be purged, because that needs a flush.
 
-use super::Replica;
-use crate::messages::raft::AppendRequest;
+use crate::rt;
 use mareedb_ipc::{Gauge, StatusPageReader};
-use std::time::{Duration, Instant};
+use mareedb_planted::planted;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-/// The time between two appends while a cleanup is pending. They must not stop, because history expires in logged time.
-const CLEANUP_INTERVAL: Duration = Duration::from_millis(250);
+/// The time for each byte while a cleanup is pending, which allows 8 MB a second. Entries must not stop meanwhile,
+/// because history expires in logged time.
+const CLEANUP_TIME_PER_BYTE: Duration = Duration::from_nanos(125);
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The reasons for which a replica's missed entries have to wait.
 #[derive(Default)]
-pub(super) struct CatchUpPace {
-    /// The least time between two appends.
-    interval: Duration,
-    admitted_at: Option<Instant>,
+pub struct CatchUpPace {
+    awaits_apply: AtomicBool,
+    awaits_cleanup: AtomicBool,
 }
 
 impl CatchUpPace {
-    /// Returns whether an append may be stored now. One that the group still needs for a commit always may.
-    pub(super) fn admits(&mut self, request: &AppendRequest, now: Instant) -> bool {
-        if request.entries.last().is_none_or(|last| Some(last.position) > request.committed) {
-            return true;
-        }
-        let is_due = self.admitted_at.is_none_or(|at| now.saturating_duration_since(at) >= self.interval);
-        if is_due {
-            self.admitted_at = Some(now);
-        }
-        is_due
-    }
-}
-
-impl Replica {
     /// Adapts the pace to the disk space on storaged's status page. `has_backlog` is true while the replica is applying
     /// committed entries.
-    pub fn pace_catch_up(&self, disk: &StatusPageReader, has_backlog: bool) {
+    pub fn update(&self, disk: &StatusPageReader, has_backlog: bool) {
+        planted!(CatchUpFillsDisk => return);
         // The free space is 0 until storaged has measured it.
         let is_below = |reserve| (1..disk.get(reserve)).contains(&disk.get(Gauge::FreeBytes));
-        self.0.catch_up_pace.lock().interval = if has_backlog && is_below(Gauge::PutReserveBytes) {
-            Duration::MAX
-        } else if is_below(Gauge::DeleteReserveBytes) {
-            CLEANUP_INTERVAL
-        } else {
-            Duration::ZERO
-        };
+        self.awaits_apply.store(has_backlog && is_below(Gauge::PutReserveBytes), Ordering::Relaxed);
+        self.awaits_cleanup.store(is_below(Gauge::DeleteReserveBytes), Ordering::Relaxed);
+    }
+
+    /// Waits until the replica may store `bytes` of entries that were committed without it. Returns `false` if their
+    /// stream is closed meanwhile.
+    pub(super) async fn admits(&self, bytes: usize, is_closed: impl Fn() -> bool) -> bool {
+        if self.awaits_cleanup.load(Ordering::Relaxed) {
+            rt::sleep(CLEANUP_TIME_PER_BYTE.saturating_mul(u32::try_from(bytes).unwrap_or(u32::MAX))).await;
+        }
+        while self.awaits_apply.load(Ordering::Relaxed) {
+            if is_closed() {
+                return false;
+            }
+            rt::sleep(CHECK_INTERVAL).await;
+        }
+        true
     }
 }

@@ -96,7 +96,7 @@ struct Shared {
     /// Whether this replica is leaving the first election to the founder.
     awaits_founder: AtomicBool,
     accept_policy: Mutex<AcceptPolicy>,
-    catch_up_pace: Mutex<CatchUpPace>,
+    catch_up_pace: Arc<CatchUpPace>,
     leader_hint: Mutex<LeaderHint>,
     rivals: Mutex<Rivals>,
     /// The last entry that storaged had applied when the replica started.
@@ -193,7 +193,7 @@ impl Replica {
             candidacy: Mutex::new(Candidacy::Yes),
             awaits_founder: AtomicBool::new(started.awaits_founder),
             accept_policy: Mutex::new(AcceptPolicy::ALL),
-            catch_up_pace: Mutex::default(),
+            catch_up_pace: Arc::default(),
             leader_hint: Mutex::new(LeaderHint::none()),
             recovered_applied: started.applied,
         }));
@@ -267,6 +267,11 @@ impl Replica {
     pub fn update_accept_policy(&self, change: impl FnOnce(&mut AcceptPolicy)) {
         change(&mut self.0.accept_policy.lock());
     }
+    /// Returns the pace at which this replica stores the entries that it has missed.
+    pub(crate) fn catch_up_pace(&self) -> &CatchUpPace {
+        &self.0.catch_up_pace
+    }
+
     /// Returns the proposal queue.
     pub(crate) fn proposals(&self) -> &Proposals {
         &self.0.proposals

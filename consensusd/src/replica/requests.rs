@@ -179,11 +179,6 @@ impl Replica {
             {
                 Some("the replica is quarantined and its log is full")
             }
-            (_, Request::Append(request) | Request::Stream { request, .. })
-                if !self.0.catch_up_pace.lock().admits(request, rt::now()) =>
-            {
-                Some("the replica is waiting for disk space")
-            }
             _ => None,
         }
     }
@@ -320,7 +315,7 @@ impl Replica {
             let replica = self.clone();
             let addr = addr.to_owned();
             let respond = move |response| replica.respond(&addr, route, stream, response);
-            let incoming = IncomingStream::open(stream, &self.0.raft, &self.0.link, respond);
+            let incoming = IncomingStream::open(stream, &self.0.raft, &self.0.link, &self.0.catch_up_pace, respond);
             streams.insert(route.from, incoming);
         }
         let accepted = streams

@@ -3,11 +3,9 @@
 //! TL-10: it may only while a majority of the voters serves a newer state, and nobody disputes its history. The replica
 //! keeps its vote and its log, so the state that it gives up is not one that the group could need.
 
-use super::Group;
-use super::compare::ballots;
-use super::vote::Ballot;
+use super::{Group, RootError};
 use crate::messages::tamperlock::ChainReport;
-use mareedb_ipc::wire::NodeId;
+use futures::future::join_all;
 use mareedb_planted::planted;
 use mareedb_trust::tiles::whole_tiles;
 use std::sync::Arc;
@@ -25,23 +23,45 @@ pub fn is_superseded(size: u64, reports: &[Option<Arc<ChainReport>>], byzantine_
 /// Whether the first `size` leaves of the local chain are also those of the other replicas. Otherwise the local state is
 /// evidence, and may hold the only copy of some writes (TL-9).
 pub async fn is_history_shared(group: &Group, size: u64) -> bool {
-    let agree = async |size, needed| roots_agree(&ballots(group, size).await, group.me, needed, group.byzantine_max);
-    // The others may have pruned the last leaves, but they keep the roots of whole tiles.
-    agree(size, 0).await && (whole_tiles(size) == 0 || agree(whole_tiles(size), group.byzantine_max + 1).await)
+    match compare_roots(group, size).await {
+        // The roots of whole tiles are never pruned.
+        Agreement::Pruned => {
+            whole_tiles(size) == 0 || compare_roots(group, whole_tiles(size)).await == Agreement::Equal
+        }
+        agreement => agreement == Agreement::Equal,
+    }
 }
 
-/// Whether `needed` other replicas have signed the same root as `me`, and no honest one a different root.
-fn roots_agree(ballots: &[Ballot], me: NodeId, needed: usize, byzantine_max: usize) -> bool {
-    ballots.iter().find(|ballot| ballot.node == me).is_some_and(|own| {
-        let equal = ballots.iter().filter(|ballot| ballot.root == own.root).count();
-        equal > needed && ballots.len() - equal <= byzantine_max
-    })
+/// What the other replicas say about the local root.
+#[derive(Debug, PartialEq, Eq)]
+enum Agreement {
+    Equal,
+    Pruned,
+    /// An honest replica has another root, or too few have responded.
+    Doubtful,
+}
+
+async fn compare_roots(group: &Group, size: u64) -> Agreement {
+    let Ok(own) = group.own_root(size).await else { return Agreement::Doubtful };
+    let is_equal = async |member| Ok(group.root_of(member, size).await?.signed.head == own.signed.head);
+    agreement(&join_all(group.others().map(is_equal)).await, group.byzantine_max)
+}
+
+/// `responses` says for each other replica whether it has signed the local root.
+fn agreement(responses: &[Result<bool, RootError>], byzantine_max: usize) -> Agreement {
+    let count = |wanted| responses.iter().filter(|response| **response == wanted).count();
+    match (count(Ok(false)), count(Ok(true)), count(Err(RootError::Pruned))) {
+        (different, ..) if different > byzantine_max => Agreement::Doubtful,
+        (_, equal, _) if equal > byzantine_max => Agreement::Equal,
+        (_, equal, pruned) if equal + pruned > byzantine_max => Agreement::Pruned,
+        _ => Agreement::Doubtful,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::Member;
-    use super::super::testing::{ballots, change, members, outvoted, signed};
+    use super::super::testing::{change, members, outvoted, signed};
     use super::*;
 
     /// Returns voters with 100 leaves each, except for node 1, which has 40.
@@ -80,17 +100,18 @@ mod tests {
 
     #[test]
     fn a_disputed_or_unconfirmed_state_is_kept() {
-        for (roots, needed, byzantine_max, expected) in [
-            ("AAA", 1, 0, true),
-            ("A", 0, 0, true),
-            ("A", 1, 0, false),
-            ("AAB", 0, 0, false),
-            ("AAAB", 2, 1, true),
-            ("AAB", 2, 1, false),
-            ("ABBA", 0, 1, false),
-            ("", 0, 0, false),
+        let (silent, pruned) = (Err(RootError::Failed(String::new())), Err(RootError::Pruned));
+        for (responses, byzantine_max, expected) in [
+            (vec![Ok(true), silent.clone()], 0, Agreement::Equal),
+            (vec![Ok(true), Ok(false)], 0, Agreement::Doubtful),
+            (vec![silent.clone(), silent.clone()], 0, Agreement::Doubtful),
+            (vec![pruned.clone(), silent.clone()], 0, Agreement::Pruned),
+            (vec![pruned.clone(), Ok(false)], 0, Agreement::Doubtful),
+            (vec![Ok(true), Ok(true), Ok(false)], 1, Agreement::Equal),
+            (vec![Ok(true), Ok(false), silent], 1, Agreement::Doubtful),
+            (vec![Ok(true), Ok(false), pruned], 1, Agreement::Pruned),
         ] {
-            assert_eq!(roots_agree(&ballots(roots, 4), NodeId(1), needed, byzantine_max), expected, "{roots}");
+            assert_eq!(agreement(&responses, byzantine_max), expected, "TL-10: {responses:?}");
         }
     }
 }

@@ -331,6 +331,8 @@ faults! {
     StallsIgnored,
     /// A node keeps leading although a peer reaches more members (LIVE-24).
     CutLinksIgnored,
+    /// A replica stores the entries that it has missed at full speed, however full its disk is (LIVE-25).
+    CatchUpFillsDisk,
     /// The status does not show writes that wait (HEALTH-1).
     StallsHidden,
     LostReplicaAnswered,
@@ -435,6 +437,8 @@ faults! {
     UnknownLeaderAwaited,
     UnlistedCallKills,
     UnlistedMembers,
+    /// The data files keep the permissions that the umask has given them (SEC-20).
+    FilesReadable,
     UnlistedRouteServed,
     /// A range takes its ticket although a partition still takes revisions from its clock (PART-6).
     UnmigratedRevisionUsed,

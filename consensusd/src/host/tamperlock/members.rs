@@ -33,6 +33,11 @@ impl TamperLock {
         Some(Group { byzantine_max: validator.config().tolerance(), ..group })
     }
 
+    /// Returns a Raft group with the voters that its replicas report, instead of the local membership.
+    pub(super) fn reported_group(&self, cluster: &Cluster, local: &Group) -> Option<Group> {
+        Some(Group { replicas: local.replicas.clone(), ..self.group_of(cluster, local.id, Vec::new())? })
+    }
+
     fn group_of(&self, cluster: &Cluster, id: GroupId, members: Vec<GroupMember>) -> Option<Group> {
         let bootstrap = cluster.bootstrap()?;
         let (monitor, me) = (&self.chains.get(&id)?.monitor, bootstrap.my_id()?);

@@ -39,13 +39,13 @@ impl ChainHandler<'_> {
         let Some(own) = status.chain.filter(|_| status.lacks_space && !group.id.is_meta()) else {
             return;
         };
-        let monitor = &self.tamperlock.chain_mut(group.id).monitor;
         // The local membership is as outdated as the state, but a Byzantine node could report any.
-        let voters = match self.engine.validator() {
-            Some(_) => group.members.iter().filter(|it| it.is_voter).map(|it| it.node).collect(),
-            None => monitor.reported_voters().to_vec(),
-        };
-        let reports: Vec<_> = voters.into_iter().map(|node| monitor.report_of(node, now)).collect();
+        let reported =
+            self.tamperlock.reported_group(self.cluster, group).filter(|_| self.engine.validator().is_none());
+        let group = reported.as_ref().unwrap_or(group);
+        let monitor = &self.tamperlock.chain_mut(group.id).monitor;
+        let voters = group.members.iter().filter(|it| it.is_voter);
+        let reports = Vec::from_iter(voters.map(|it| monitor.report_of(it.node, now)));
         let size = own.head.size;
         if discard::is_superseded(size, &reports, group.byzantine_max) {
             self.change_integrity(group, status, IntegrityChange::Discard { size });

@@ -187,7 +187,7 @@ impl Tree {
         changes.iter_mut().map(separate).sum()
     }
 
-    /// Checks that the disk has space for `bytes` more.
+    /// Checks that the disk has space for `bytes` more, beyond the margin that every flush leaves.
     pub(super) fn check_space(&self, bytes: u64) -> Result<(), StoreError> {
         self.engine().check_space(bytes, Urgency::Normal)
     }

@@ -15,6 +15,7 @@ mod sealed;
 mod sent_pairs;
 
 use super::{Store, tree_dir};
+use crate::state::engine::RESERVE_BYTES;
 use crate::state::error::StoreError;
 use crate::state::keys;
 use crate::state::manifest::ListedReplica;
@@ -168,7 +169,8 @@ impl IncomingSnapshot {
         if self.unflushed_bytes > 0 {
             // TL-10: a node whose log has no space could neither vote nor discard its outdated state. A small snapshot
             // leaves less, because the reserve of a small database is small too.
-            self.tree.check_space(self.unflushed_bytes + self.working_bytes.min(2 * self.bytes))?;
+            let margin = self.working_bytes.min(2 * self.bytes);
+            self.tree.check_space(self.unflushed_bytes + margin.saturating_sub(RESERVE_BYTES))?;
         }
         if self.complete || self.unflushed_bytes >= flush_threshold(self.bytes) {
             self.flush()?;

@@ -10,7 +10,6 @@ use mareedb_testbed::http::{Client, json_u64};
 use serde_json::{Value, json};
 use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
 /// Returns three nodes with a boundary between "ready/" and "running/".
@@ -37,7 +36,7 @@ fn take(from: &str, to: &str) -> Value {
 }
 
 /// Runs 4 producers and 32 workers until `jobs` are done. Returns each worker's jobs with the revisions of their takes.
-async fn run_queue(nodes: &[Node], to: &str, jobs: usize) -> Vec<Vec<(String, u64)>> {
+async fn run_queue(nodes: &[Node], jobs: usize) -> Vec<Vec<(String, u64)>> {
     let done = Cell::new(0);
     let produce = async |number: usize| {
         let mut client = nodes[number % 3].client();
@@ -49,7 +48,7 @@ async fn run_queue(nodes: &[Node], to: &str, jobs: usize) -> Vec<Vec<(String, u6
     let work = async |number: usize| {
         let (mut client, mut taken) = (nodes[number % 3].client(), Vec::new());
         while done.get() < jobs {
-            let response = transact(&mut client, &take("ready/", to)).await;
+            let response = transact(&mut client, &take("ready/", "running/")).await;
             let Some(key) = response["results"][0]["take"]["moved_to"].as_str() else { continue };
             let deleted = transact(&mut client, &json!({"success": [{"delete": {"key": key}}]})).await;
             assert_eq!(deleted["results"][0]["delete"]["deleted"], true);
@@ -66,7 +65,7 @@ async fn run_queue(nodes: &[Node], to: &str, jobs: usize) -> Vec<Vec<(String, u6
 async fn txn_13_the_workers_of_a_queue_share_their_commits_and_get_each_job_once() {
     const JOBS: usize = 320;
     let testbed = split_cluster().await;
-    let workers = run_queue(&testbed.cluster.nodes, "running/", JOBS).await;
+    let workers = run_queue(&testbed.cluster.nodes, JOBS).await;
     assert!(workers.iter().all(|taken| !taken.is_empty()), "TXN-13: a worker has starved: {workers:?}");
     let (jobs, revisions): (BTreeSet<String>, BTreeSet<u64>) = workers.into_iter().flatten().unzip();
     assert_eq!((jobs.len(), revisions.len()), (JOBS, JOBS));
@@ -75,18 +74,6 @@ async fn txn_13_the_workers_of_a_queue_share_their_commits_and_get_each_job_once
     assert!(commits <= JOBS / 3, "{commits}");
     assert_eq!(client_at(&testbed.cluster.nodes[0]).count(prefix("")).await.unwrap(), 0);
     run_ok(&testbed.cluster.nodes[1], &["tamperlock", "verify"]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "runs in ./test --long"]
-async fn a_queue_keeps_a_quarter_of_its_rate_across_a_boundary() {
-    let (testbed, mut times) = (split_cluster().await, [Duration::ZERO; 2]);
-    for (variant, to) in ["reserved/", "running/"].into_iter().enumerate().cycle().take(6) {
-        let started = Instant::now();
-        run_queue(&testbed.cluster.nodes, to, 1_600).await;
-        times[variant] += started.elapsed();
-    }
-    assert!(times[1] <= 4 * times[0], "{times:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

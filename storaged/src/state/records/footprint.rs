@@ -141,6 +141,12 @@ impl Footprint {
         Footprint { idempotency: self.idempotency, ..sum }
     }
 
+    /// Replaces the keys with one span that may be written.
+    pub(crate) fn narrow_to(&mut self, span: Span) {
+        self.written = Spans(vec![span]);
+        self.used = self.written.clone();
+    }
+
     /// TXN-2: returns what this transaction must wait for while `held` is held. Two readers of a key do not conflict.
     pub(crate) fn conflict_with(&self, held: &Footprint) -> Option<Contended> {
         match self.written.meeting(&held.used).or_else(|| self.used.meeting(&held.written)) {

@@ -10,11 +10,11 @@ use crate::state::apply::txn::ranges::SCAN_KEYS_MAX;
 use crate::state::apply::write::{self, Cause};
 use crate::state::apply::{ApplyContext, dedup};
 use crate::state::error::StoreError;
-use crate::state::records::footprint::{Footprint, record_name};
+use crate::state::records::footprint::{Footprint, Span, record_name, span_of};
 use crate::state::records::holds::HoldRecord;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{CompareTarget, Outcome};
+use mareedb_ipc::wire::stable::command::{CompareTarget, Op, OpResult, Order, Outcome, Txn};
 use mareedb_ipc::wire::stable::expiry::renamed;
 use mareedb_ipc::wire::stable::two_phase::{
     Branch, FIRST_PENDING, Guess, Held, Hold, HoldSeries, MEMBER_HOLDS_MAX, Member, PENDING, SERIES_BYTES_MAX,
@@ -132,7 +132,10 @@ impl Stack<'_> {
                         return Ok(Outcome::Blocked { key: Bytes::new() });
                     }
                     batch.user.clone_from(&hold.by);
-                    let (record, mut held) = hold::prepare(batch, hold, (footprint, at), context)?;
+                    let (mut record, mut held) = hold::prepare(batch, hold, (footprint, at), context)?;
+                    if let Some(span) = span_of_take(hold, &held).filter(|_| earlier.is_none()) {
+                        record.footprint.narrow_to(span);
+                    }
                     make_relative(&mut held, at);
                     rehearsed.held = Some((record, member.guess(hold, &held)));
                     Ok(Outcome::Held(Box::new(held)))
@@ -150,6 +153,25 @@ impl Stack<'_> {
     fn has_idempotency_key_of(&self, hold: &Hold) -> bool {
         let name = hold.idempotency.as_ref().map(record_name);
         name.is_some() && self.records.iter().any(|(_, record)| record.footprint.idempotency.as_deref() == name)
+    }
+}
+
+/// TXN-2: if a part only finds the job for a take, returns the keys whose change could give it another one. Producers
+/// can then add jobs while the series is held.
+fn span_of_take(hold: &Hold, held: &Held) -> Option<Span> {
+    let Txn { compare, success, failure } = &hold.part;
+    let ([], [Op::Sorted { start, limit: 1, order, .. }], []) = (&compare[..], &success[..], &failure[..]) else {
+        return None;
+    };
+    let Branch::Done(results) = &held.success else { return None };
+    let [OpResult::Range { items, .. }] = &results[..] else { return None };
+    let job = items.first().filter(|_| hold.exclusive)?;
+    let (key, end) = span_of(&job.key);
+    match order {
+        Order::Key => Some((start.clone(), end)),
+        // Any key that is created from now on is younger, unless an earlier member has yet to create the job.
+        Order::Oldest if job.create_revision < FIRST_PENDING => Some((key, end)),
+        _ => None,
     }
 }
 

@@ -152,7 +152,7 @@ impl Bootstrap {
         if self.may_accept() && self.existing_cluster().is_some() {
             return self.reject(cluster, addr);
         }
-        if self.peers_mismatch(proposal.members.iter().map(|member| &member.info)).is_some() {
+        if !self.admits(&proposal) {
             return Vec::new();
         }
         if self.may_accept() {
@@ -163,6 +163,13 @@ impl Bootstrap {
             // The sender retries the proposal until the accepted cluster has formed or can no longer form.
             _ => Vec::new(),
         }
+    }
+
+    /// FORM-5, FORM-6: whether the members of a proposal match this node's `cluster.peers`.
+    fn admits(&self, proposal: &InitialCluster) -> bool {
+        let (mut members, is_listed) = (proposal.members.iter().map(|member| &member.info), self.is_listed());
+        self.peers_mismatch(members.clone()).is_none()
+            && members.all(|info| info.incarnation == self.me.incarnation || is_listed(info))
     }
 
     /// Starts persisting this node's permanent rejection of a cluster.

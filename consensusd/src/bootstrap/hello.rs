@@ -52,7 +52,7 @@ impl Bootstrap {
         by_dialling || addr == self.me.addr || self.hellos.contains_key(addr)
     }
 
-    fn responds_at(&self, addr: &str, info: &NodeInfo) -> bool {
+    pub(super) fn responds_at(&self, addr: &str, info: &NodeInfo) -> bool {
         let node = self.dialled.get(addr);
         node.is_some_and(|node| node.incarnation == info.incarnation)
     }
@@ -119,7 +119,7 @@ impl Bootstrap {
     /// Builds this node's hello message.
     pub fn hello(&self) -> Message {
         // A node that is not at its advertised address would propose a cluster in which the others cannot reach it.
-        let known = self.hellos.values().map(|hello| &hello.info);
+        let known = self.listed_hellos().into_iter().map(|hello| &hello.info);
         let reachable = known.filter(|info| self.is_reachable(info));
         let mut met: BTreeSet<RandomId> = reachable.map(|info| info.incarnation).collect();
         met.insert(self.me.incarnation);
@@ -136,8 +136,7 @@ impl Bootstrap {
     /// `cluster.peers`.
     fn absent(&self) -> BTreeMap<&str, BTreeSet<&str>> {
         let own = (&self.peers, self.me.name.as_str());
-        let hellos = self.hellos.values();
-        let theirs = hellos.map(|hello| (&hello.peers, hello.info.name.as_str()));
+        let theirs = self.listed_hellos().into_iter().map(|hello| (&hello.peers, hello.info.name.as_str()));
         let mut absent: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for (peers, name) in theirs.chain([own]) {
             let awaited = peers.iter();
@@ -181,8 +180,8 @@ impl Bootstrap {
                 awaited: absent.into_keys().map(str::to_owned).collect(),
             });
         }
-        let hellos = self.hellos.values();
-        let mut members: Vec<NodeInfo> = hellos.map(|hello| hello.info.clone()).collect();
+        let hellos = self.listed_hellos();
+        let mut members: Vec<NodeInfo> = hellos.iter().map(|hello| hello.info.clone()).collect();
         members.push(self.me.clone());
         members.sort();
         for (at, one) in members.iter().enumerate() {
@@ -204,8 +203,7 @@ impl Bootstrap {
                 )));
             }
         }
-        let others = self.hellos.values();
-        let others = others.map(|hello| (hello.min_members, hello.info.name.as_str()));
+        let others = hellos.iter().map(|hello| (hello.min_members, hello.info.name.as_str()));
         let own = (self.min_members, self.me.name.as_str());
         let (min_members, name) = others.fold(own, |most, one| if one.0 > most.0 { one } else { most });
         if members.len() < min_members as usize {
@@ -214,12 +212,16 @@ impl Bootstrap {
                 count => format!("{count} nodes are"),
             };
             let setting = if self.is_bft { "bft_mode" } else { "replication_factor" };
-            return Err(waiting(format!("{count} present, but cluster.{setting} on {name} requires {min_members}")));
+            let mut message = format!("{count} present, but cluster.{setting} on {name} requires {min_members}");
+            if let Some(unlisted) = self.hellos.values().find(|hello| !members.contains(&hello.info)) {
+                message += &format!(". {} does not count until it is in cluster.peers", label(&unlisted.info));
+            }
+            return Err(waiting(message));
         }
         if let Some(mismatch) = self.peers_mismatch(members.iter()) {
             return Err(waiting(mismatch));
         }
-        for hello in self.hellos.values() {
+        for hello in hellos {
             let sender = label(&hello.info);
             if let Some(cluster) = hello.cluster {
                 let message = format!("{sender} already belongs to cluster {cluster}");
@@ -227,7 +229,10 @@ impl Bootstrap {
             }
             let unmet = members.iter().find(|info| !hello.met.contains(&info.incarnation));
             if let Some(unmet) = unmet {
-                let message = format!("waiting for {sender} to connect to {}", label(unmet));
+                let mut message = format!("waiting for {sender} to connect to {}", label(unmet));
+                if self.discovery.is_none() && !self.is_bft && !self.is_named_by(&hello.peers, unmet) {
+                    message += ", which is not in its cluster.peers";
+                }
                 return Err(waiting(message));
             }
             if hello.met.len() > members.len() {
@@ -382,10 +387,6 @@ impl Bootstrap {
         Vec::new()
     }
 
-    pub(super) fn is_configured(&self, info: &NodeInfo) -> bool {
-        self.peers.iter().any(|peer| *peer == info.addr || self.responds_at(peer, info))
-    }
-
     /// Returns whether a node's hello can be stored. If the table is full, a configured node evicts an unconfigured
     /// one.
     fn reserve_hello_slot(&mut self, info: &NodeInfo) -> bool {
@@ -393,9 +394,9 @@ impl Bootstrap {
             return true;
         }
         let mut known = self.hellos.values().map(|hello| &hello.info);
-        let unconfigured = known.find(|other| !self.is_configured(other));
+        let unconfigured = known.find(|other| !self.is_named_by(&self.peers, other));
         match unconfigured.map(|info| info.addr.clone()) {
-            Some(addr) if self.is_configured(info) => self.hellos.remove(&addr).is_some(),
+            Some(addr) if self.is_named_by(&self.peers, info) => self.hellos.remove(&addr).is_some(),
             _ => false,
         }
     }

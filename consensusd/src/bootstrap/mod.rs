@@ -10,6 +10,7 @@ mod accept;
 mod discovery;
 mod hello;
 mod key;
+mod listed;
 mod mode;
 mod records;
 pub mod recovery;
@@ -352,7 +353,7 @@ impl Bootstrap {
             return addrs.filter(|addr| *addr != self.me.addr).collect();
         }
         let (configured, others): (Vec<&LastHello>, Vec<&LastHello>) =
-            self.hellos.values().partition(|hello| self.is_configured(&hello.info));
+            self.hellos.values().partition(|hello| self.is_named_by(&self.peers, &hello.info));
         let hellos = configured.into_iter().chain(others);
         let named = hellos.flat_map(|hello| [&hello.info.addr].into_iter().chain(&hello.peers));
         // Before a restart, this node may have known some members only from other nodes' hellos.

@@ -38,6 +38,10 @@ fn waiting_message_names_the_cause_and_the_responsible_node() {
     assert_eq!(too_few, "3 nodes are present, but cluster.replication_factor on node3 requires 5");
     let missing = waiting_message(|sim| sim.nodes[2].config.cluster.peers.push(addr(4)));
     assert_eq!(missing, "waiting for 10.0.0.4:7001 (in cluster.peers of node3)");
+    let unlisted = waiting_message(|sim| sim.nodes[0].config.cluster.peers.clear());
+    assert!(unlisted.ends_with("node2 (10.0.0.2:7001) does not count until it is in cluster.peers"), "{unlisted}");
+    let unknown = waiting_message(|sim| sim.nodes[1].config.cluster.peers.clear());
+    assert!(unknown.ends_with("to connect to node1 (10.0.0.1:7001), which is not in its cluster.peers"), "{unknown}");
     let wrong_addr = waiting_message(|sim| sim.nodes[2].addr = addr(9));
     assert!(
         wrong_addr.starts_with("node1 cannot reach node3 (10.0.0.9:7001) at its advertised address"),

@@ -46,30 +46,30 @@ fn exactly_one_cluster_forms_despite_crashes() {
     }
 }
 
-/// Returns `cluster.peers` for four nodes. node1 lists all four, but the others list only each other, so they may form
-/// a cluster without node1.
-fn three_of_four() -> Vec<Vec<String>> {
-    let mut peers = vec![(1..=4).map(addr).collect()];
-    peers.resize(4, (2..=4).map(addr).collect());
-    peers
+/// FORM-6: node1 has a copy of another node's file, and would be the founder.
+#[test]
+fn form_6_a_node_that_no_member_lists_does_not_become_one() {
+    let peers = vec![Vec::from_iter((2..=4).map(addr)); 4];
+    for seed in 1..=200 {
+        let mut sim = after_faults(seed, &peers);
+        assert!(sim.settle(), "seed {seed}: no cluster formed: {:#?}", sim.states());
+        assert_eq!(sim.violations, Vec::<String>::new(), "seed {seed}");
+        let sizes = Vec::from_iter(sim.formed.values().map(|formed| formed.members.len()));
+        assert_eq!(sizes, [3], "FORM-6: seed {seed}");
+    }
 }
 
-/// FORM-1: overlapping clusters are proposed while nodes crash and messages are lost, delayed or duplicated.
+/// FORM-6: an earlier release proposes any node that it has met.
 #[test]
-fn one_of_several_proposed_clusters_is_formed() {
-    let mut sizes = BTreeSet::new();
-    let mut abandoned = 0;
-    for seed in 1..=400 {
-        let mut sim = after_faults(seed, &three_of_four());
-        let formed = sim.settle();
-        assert_eq!(sim.violations, Vec::<String>::new(), "seed {seed}");
-        assert!(formed, "seed {seed}: no cluster formed: {:#?}", sim.states());
-        assert_eq!(sim.formed.len(), 1, "seed {seed}");
-        sizes.extend(sim.formed.values().map(|formed| formed.members.len()));
-        abandoned += sim.accepted.len() - 1;
-    }
-    assert_eq!(sizes, BTreeSet::from([3, 4]));
-    assert!(abandoned > 5, "only {abandoned} proposals were abandoned");
+fn form_6_a_proposal_with_an_unlisted_member_is_ignored() {
+    let mut sim = Simulation::new(1, &vec![Vec::from_iter((2..=4).map(addr)); 4], 3);
+    (0..3).for_each(|at| sim.start(at));
+    (0..100).for_each(|_| sim.step());
+    let all = sim.nodes[..3].iter().map(|node| node.bootstrap.as_ref().unwrap().info().clone());
+    let members = Vec::from_iter(all.zip(1..).map(|(info, id)| Member { id: NodeId(id), info }));
+    let (sender, proposal) = (members[0].info.clone(), InitialCluster { cluster: RandomId(1), members });
+    let second = sim.nodes[1].bootstrap.as_mut().unwrap();
+    assert_eq!(second.message(&sender.addr, sender.incarnation, Message::Propose(proposal), sim.now), [], "FORM-6");
 }
 
 /// Runs four nodes that occasionally propose clusters with random members. See [`Simulation`] for `early_responses`.

@@ -21,18 +21,14 @@ fn short_path(dir: &File) -> PathBuf {
 }
 
 impl AdminSocket {
-    /// Binds the socket. The caller must hold the directory's lock. This temporarily changes the umask, so call it
-    /// before other threads create files.
+    /// Binds the socket. The caller must hold the directory's lock, and must have set the umask (SEC-20), which keeps
+    /// other users from connecting before the permissions are set.
     pub(crate) fn bind(data_dir: &Path) -> io::Result<AdminSocket> {
         let dir = File::open(data_dir)?;
         let path = short_path(&dir);
         // Remove any stale socket left by a node that was killed.
         let _ = fs::remove_file(&path);
-        // Prevent other users from connecting before the permissions are set.
-        let mask = nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o077));
-        let listener = UnixListener::bind(&path);
-        nix::sys::stat::umask(mask);
-        let socket = AdminSocket { listener: listener?, dir };
+        let socket = AdminSocket { listener: UnixListener::bind(&path)?, dir };
         fs::set_permissions(&path, Permissions::from_mode(0o600))?;
         Ok(socket)
     }

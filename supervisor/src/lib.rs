@@ -24,6 +24,7 @@ pub mod start_error;
 pub mod thread_counts;
 
 mod admin_socket;
+mod data_files;
 mod dns;
 mod encryption;
 mod exits;
@@ -147,6 +148,7 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     let data_dir = Path::new(&config.server.data_dir);
     let lock = lock::DirLock::acquire(data_dir, wait, &signals)?;
     lock::check_access(data_dir)?;
+    data_files::make_private(data_dir);
     // Only now can no other node add a log.
     let mut topology = topology_of(config, counts);
     thread_counts::log(counts, topology.shards);

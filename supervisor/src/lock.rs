@@ -5,6 +5,7 @@
 //! abandons a process that is stuck in the kernel. The code never unlocks explicitly, because `LOCK_UN` by one holder
 //! would release the lock for all of them.
 
+use crate::data_files::NODE_DIRS;
 use crate::retry::{Attempt, retry};
 use crate::signals::Signals;
 use crate::start_error::{StartError, StartFailure, error_text};
@@ -103,10 +104,6 @@ fn chown_command(dir: &Path) -> String {
     let user = user.map_or_else(|| id.to_string(), |user| user.name);
     format!("chown -R {user}: {}", dir.display())
 }
-
-/// The subdirectories that the node creates. The data directory may also contain unrelated entries such as
-/// `lost+found`.
-pub(crate) const NODE_DIRS: [&str; 2] = ["log", "state"];
 
 /// Checks that the node can read and write all of its files in the data directory.
 ///

@@ -61,12 +61,9 @@ fn paths(node: &Sandboxes, role: Role) -> io::Result<Vec<(PathBuf, BitFlags<Acce
     if role == Role::Storage {
         let make = AccessFs::MakeReg | AccessFs::MakeDir | AccessFs::RemoveFile | AccessFs::RemoveDir | AccessFs::Refer;
         let write = read | make | AccessFs::WriteFile | AccessFs::Truncate;
-        // The log and state directories, or their entries, may be symlinks to another disk. storaged cannot create
-        // symlinks itself.
-        let subdirs = crate::lock::NODE_DIRS.map(|name| node.data_dir.join(name));
-        let entries = subdirs.iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten();
-        let links: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(|path| path.is_symlink()).collect();
-        paths.extend(subdirs.into_iter().chain(links).chain([node.data_dir.clone()]).map(|dir| (dir, write)));
+        // storaged cannot create symbolic links itself.
+        let dirs = crate::data_files::roots(&node.data_dir).into_iter().chain([node.data_dir.clone()]);
+        paths.extend(dirs.map(|dir| (dir, write)));
     }
     Ok(paths)
 }

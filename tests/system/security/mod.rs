@@ -1,6 +1,7 @@
 //! Tests the threat model (docs/threat-model.md) on real nodes: TLS, users, the audit log and sandboxes.
 
 pub(crate) mod audit;
+mod files;
 mod operations;
 mod peers;
 mod random_requests;

@@ -51,17 +51,27 @@ fn execute(batch: &mut Batch, series: &HoldSeries, context: &ApplyContext) -> Re
     for id in &earlier {
         super::release(batch, *id)?;
     }
-    let holds = series.members.iter().flat_map(|member| &member.holds);
-    let all = Footprint::sum(holds.map(|hold| hold::footprint_of(hold, None)));
     let is_new = earlier.is_empty() && !series.members.is_empty();
-    if let Some(blocked) = conflicts::check_series(batch, series.id, &all, is_new)? {
-        return Ok(blocked.into());
+    if is_new {
+        // Most of these commands only ask whether their turn has come, which must not cost a rehearsal.
+        let holds = series.members.iter().flat_map(|member| &member.holds);
+        let all = Footprint::sum(holds.map(|hold| hold::footprint_of(hold, None)));
+        if let Some(blocked) = conflicts::check_series(batch, series.id, &all, is_new)? {
+            return Ok(blocked.into());
+        }
     }
     let mut stack = Stack { context, records: Vec::new() };
     batch.set_savepoint();
     let outcomes = stack.rehearse_all(batch, &series.members)?;
     batch.roll_back();
     batch.user.clear();
+    if !is_new {
+        // Other transactions may have been held since the last pass, beside the jobs of its takes.
+        let all = Footprint::sum(stack.records.iter().map(|(_, record)| record.footprint.clone()));
+        if let Some(blocked) = conflicts::check_series(batch, series.id, &all, is_new)? {
+            return Ok(blocked.into());
+        }
+    }
     for (id, record) in stack.records {
         super::store(batch, id, record)?;
     }

@@ -167,30 +167,42 @@ fn a_series_takes_as_many_steps_as_one_transaction() {
 
 #[test]
 fn txn_2_a_held_series_of_takes_blocks_only_the_writes_that_would_change_its_jobs() {
+    const KEYS: [&str; 6] = ["a0", "a1", "a2", "a3", "a5", "a9"];
     let take = |order| transaction(take("a", "x", order));
     let add = transaction(all_of([put("a7", "v"), put("x0", "v")]));
     // The jobs are a3, a5 and a1, from the oldest to the newest.
-    for (members, blocked) in [
-        (vec![take(Order::Oldest); 2], &["a3", "a5"][..]),
-        (vec![take(Order::Key); 2], &["a0", "a1", "a2", "a3"]),
-        (vec![take(Order::Newest)], &["a0", "a1", "a2", "a3", "a5", "a9"]),
+    for (members, steps, blocked) in [
+        (vec![take(Order::Oldest); 2], 2, &["a3", "a5"][..]),
+        (vec![take(Order::Key); 2], 2, &KEYS[..4]),
+        (vec![take(Order::Newest)], 2, &KEYS),
         // The last take finds nothing, or the job of the first member.
-        (vec![take(Order::Oldest); 4], &["a0", "a1", "a2", "a3", "a5", "a9"]),
-        ([vec![add], vec![take(Order::Oldest); 4]].concat(), &["a0", "a1", "a2", "a3", "a5", "a9"]),
+        (vec![take(Order::Oldest); 4], 2, &KEYS),
+        ([vec![add], vec![take(Order::Oldest); 4]].concat(), 3, &KEYS),
     ] {
         let mut node = split_node();
         for job in ["a3", "a5", "a1"] {
             node.write(PARENT, put(job, "v"));
         }
         let mut series = node.series(&members);
-        for _ in 0..2 {
+        for _ in 0..steps {
             assert_eq!(node.advance(&mut series), None);
         }
-        let keys = ["a0", "a1", "a2", "a3", "a5", "a9"].into_iter();
-        let found = Vec::from_iter(keys.filter(|key| is_blocked(&node.try_write(PARENT, put(key, "new")))));
+        let found = Vec::from_iter(KEYS.into_iter().filter(|key| is_blocked(&node.try_write(PARENT, put(key, "new")))));
         assert_eq!(found, blocked, "TXN-2: {members:?}");
         assert!(matches!(series.step(), SeriesStep::Ready(count) if count == members.len()));
     }
+}
+
+#[test]
+fn txn_13_a_producer_that_is_held_between_two_passes_does_not_displace_a_series_of_takes() {
+    let mut node = split_node();
+    node.write(PARENT, put("a3", "v"));
+    let mut series = node.series(&[transaction(take("a", "x", Order::Oldest))]);
+    assert_eq!(node.advance(&mut series), None);
+    assert!(is_blocked(&node.try_hold(PARENT, part(1 << 100, put("a3", "new")))));
+    node.hold(PARENT, part(2 << 100, put("a7", "new")));
+    assert_eq!(node.advance(&mut series), None);
+    assert!(matches!(series.step(), SeriesStep::Ready(1)), "TXN-13");
 }
 
 #[test]

@@ -21,7 +21,9 @@ pub fn load(path: &Path) -> Result<Config, String> {
 }
 
 fn has_data(config: &Config) -> bool {
-    Path::new(&config.server.data_dir).join("log/shard-0").is_dir()
+    // Another user may run `--check`, and cannot look into the log (SEC-20).
+    let found = Path::new(&config.server.data_dir).join("log/shard-0").metadata();
+    found.map_or_else(|error| error.kind() == std::io::ErrorKind::PermissionDenied, |it| it.is_dir())
 }
 
 /// Returns the name of a node without `cluster.node_id`: the one in its log, or else the host name. Returns `None` if

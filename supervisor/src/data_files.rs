@@ -32,7 +32,7 @@ pub(crate) fn make_private(data_dir: &Path) {
             && let Err(error) = fs::set_permissions(&path, Permissions::from_mode(mode & !OTHERS))
         {
             let path = path.display();
-            tracing::warn!(%error, "other users can access {path}: make the node's user its owner, or run: chmod 700 {path}");
+            tracing::warn!(%error, "other users can access {path}: change its owner, or run: chmod 700 {path}");
         }
     }
 }

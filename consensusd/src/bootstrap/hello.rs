@@ -214,7 +214,7 @@ impl Bootstrap {
             let setting = if self.is_bft { "bft_mode" } else { "replication_factor" };
             let mut message = format!("{count} present, but cluster.{setting} on {name} requires {min_members}");
             if let Some(unlisted) = self.hellos.values().find(|hello| !members.contains(&hello.info)) {
-                message += &format!(". {} does not count until it is in cluster.peers", label(&unlisted.info));
+                message = format!("{message}. {} does not count until it is in cluster.peers", label(&unlisted.info));
             }
             return Err(waiting(message));
         }

@@ -14,6 +14,10 @@ const ENDED_MAX: usize = 1_024;
 /// The age from which an observer no longer changes whether its record is reliable.
 pub(super) const FINAL_AFTER_MS: u64 = 3_000;
 
+/// Two nodes date the start and end of an outage up to this far apart. A journal that has parts of both records would
+/// otherwise show two outages.
+const OUTAGE_SLACK_MS: u64 = 1_000;
+
 /// A period's kind, node, group and daemon.
 type Condition = (i32, String, u64, String);
 
@@ -167,7 +171,9 @@ fn merged(mut periods: Vec<Period>) -> Vec<Period> {
     }
     periods.sort_by(|one, other| order(one).cmp(&order(other)));
     periods.dedup_by(|next, period| {
-        let continues = order(period).0 == order(next).0 && next.from_unix_ms <= span(period).end;
+        let slack_ms = if period.kind() == PeriodKind::Offline { OUTAGE_SLACK_MS } else { 0 };
+        let continues =
+            order(period).0 == order(next).0 && next.from_unix_ms <= span(period).end.saturating_add(slack_ms);
         if continues {
             period.until_unix_ms = period.until_unix_ms.zip(next.until_unix_ms).map(|(one, other)| one.max(other));
             add_details(period, next);
@@ -219,6 +225,23 @@ mod tests {
         journal.compact(2_000);
         let periods = journal.since(0).periods;
         assert_eq!((periods.len(), &periods[0], periods[ENDED_MAX - 1].from_unix_ms), (ENDED_MAX, &outage, 1_999));
+    }
+
+    #[test]
+    fn an_outage_that_is_copied_from_two_peers_stays_one() {
+        let peer = |returned_ms, compared_ms: u64| v1::Journal {
+            until_unix_ms: compared_ms + FINAL_AFTER_MS,
+            periods: vec![
+                period(PeriodKind::Observed, "", 0, None),
+                period(PeriodKind::Offline, "node3", 5_000, Some(returned_ms)),
+            ],
+        };
+        let mut journal = Journal::default();
+        journal.fill_gaps(peer(9_000, 9_100), 0);
+        journal.fill_gaps(peer(9_200, 12_000), 0);
+        let mut periods = journal.since(0).periods;
+        periods.retain(|it| it.kind() == PeriodKind::Offline);
+        assert_eq!(periods, [period(PeriodKind::Offline, "node3", 5_000, Some(9_200))]);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! Counts are summed and peaks are preserved. Percentiles are never averaged.
 
 use super::events::{events, observations};
+use crate::stats::journal::span;
 use crate::stats::{FAILURES, SamplesByNode};
 use crate::text::{count, some_of};
 use mareedb_api::ErrorCode;
@@ -183,6 +184,18 @@ fn marks(journal: &v1::Journal) -> Vec<v1::Mark> {
     marks
 }
 
+/// Returns when writes stopped. A follower shows its old leader again as soon as that node is back, until the election
+/// starts. The pause then began with the outage, unless the `previous` election ended that.
+fn start_of_pause(journal: &v1::Journal, pause: &v1::Period, previous: Option<&v1::Election>) -> u64 {
+    const ELECTION_START_MS: u64 = 3_000;
+    let outage = journal.periods.iter().find(|period| {
+        (period.kind, period.group) == (pause.kind, pause.group)
+            && pause.from_unix_ms.checked_sub(span(period).end).is_some_and(|gap| gap <= ELECTION_START_MS)
+            && previous.is_none_or(|election| election.at_unix_ms < period.from_unix_ms)
+    });
+    outage.unwrap_or(pause).from_unix_ms
+}
+
 /// Returns the latest elections, newest first, each with the pause that it ended. They may predate the window.
 fn leader_changes(journal: &v1::Journal, elections: &[v1::Election]) -> Vec<v1::LeaderChange> {
     const SHOWN_MAX: usize = 20;
@@ -194,15 +207,16 @@ fn leader_changes(journal: &v1::Journal, elections: &[v1::Election]) -> Vec<v1::
             period.kind() == PeriodKind::Leaderless && (period.group, period.term) == (election.group, election.term)
         });
         let pause = pause.filter(|pause| pause.from_unix_ms <= election.at_unix_ms.saturating_add(CLOCK_SKEW_MS));
+        let pause = pause.map(|pause| start_of_pause(journal, pause, before)..span(pause).end);
         // The length is unknown if no node saw the start, as after a restart of the whole cluster.
-        let pause = pause.filter(|pause| observations.iter().all(|observed| observed.start != pause.from_unix_ms));
+        let pause = pause.filter(|pause| pause.end < u64::MAX && observations.iter().all(|it| it.start != pause.start));
         v1::LeaderChange {
             at_unix_ms: election.at_unix_ms,
             group: election.group,
             from: before.map_or_else(String::new, |before| before.leader.clone()),
             to: election.leader.clone(),
             reason: election.reason.clone(),
-            pause_ms: pause.and_then(|pause| pause.until_unix_ms?.checked_sub(pause.from_unix_ms)),
+            pause_ms: pause.and_then(|pause| pause.end.checked_sub(pause.start)),
         }
     });
     changes.collect()

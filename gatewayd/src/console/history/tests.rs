@@ -107,6 +107,18 @@ fn an_election_that_the_same_node_wins_is_listed_with_the_whole_pause() {
 }
 
 #[test]
+fn a_pause_does_not_end_when_the_old_leader_is_merely_online_again() {
+    let pause =
+        |term, from, until| v1::Period { group: 1, term, ..period(PeriodKind::Leaderless, "", from, Some(until)) };
+    let (first, last) = (election(9_000, 1, "node1", ""), election(100, 3, "node2", ""));
+    let history = history_of(vec![pause(1, 150, 102), pause(3, 101, 100)], &[last.clone(), first.clone()]);
+    assert_eq!(history.leader_changes[0].pause_ms, Some(50_000));
+    let elections = [last, election(102, 2, "node3", ""), first];
+    let history = history_of(vec![pause(2, 150, 102), pause(3, 101, 100)], &elections);
+    assert_eq!(history.leader_changes[0].pause_ms, Some(1_000));
+}
+
+#[test]
 fn the_outage_of_one_partition_is_an_event_but_not_the_pause_of_an_earlier_election() {
     let outage = v1::Period { group: 1, term: 1, ..period(PeriodKind::Leaderless, "", 150, Some(100)) };
     let history = history_of(vec![outage], &[election(9_000, 1, "node1", "")]);

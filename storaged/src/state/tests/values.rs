@@ -291,8 +291,10 @@ fn a_full_disk_does_not_bring_all_values_into_memory() {
     fixture.expire_history();
     fixture.store.flush(GROUP).unwrap();
     let full = FreeBytes::set(0);
+    assert!(fixture.store.maintain().is_err());
     for _ in 0..20 {
-        assert!(fixture.store.maintain().is_err());
+        // After two seconds a cleanup starts, whose steps count as progress.
+        assert!(fixture.store.maintain().err().is_none_or(|error| error.is_disk_full()));
     }
     let mib = fixture.store.unflushed_bytes() >> 20;
     assert!(mib < 20, "{mib} MiB are waiting for disk space");

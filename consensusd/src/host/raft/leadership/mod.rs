@@ -5,6 +5,7 @@ pub(super) mod policy;
 use crate::host::timer::Timer;
 use crate::replica::{Candidacy, Replica};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
+use mareedb_ipc::world::min_level;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId};
 use policy::{LeaderPolicy, TransferReason, start_transfer};
 
@@ -132,7 +133,9 @@ impl LeadershipHandler<'_> {
         }
         let unchanged_ms = now.saturating_sub(self.leadership.unchanged_since);
         let timeout_ms = io.config.cluster.election_timeout_max_ms;
-        if unchanged_ms < FOLLOW_AFTER * timeout_ms {
+        // A new cluster serves nothing until one leader of both groups has raised their format level.
+        let is_new = groups.common().any(|replica| replica.raft().holds().get().level < min_level());
+        if unchanged_ms < if is_new { timeout_ms / 4 } else { FOLLOW_AFTER * timeout_ms } {
             return;
         }
         let meta = leaders.iter().find(|(group, ..)| *group == META_GROUP);

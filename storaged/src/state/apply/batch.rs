@@ -1,6 +1,7 @@
 //! An atomic batch of applied entries. Reads through the batch see its own writes; other readers see all of them or
 //! none.
 
+use super::range_cache::RangeCache;
 use super::sessions::{SessionBatch, Sessions};
 use super::write::{KeyWrite, WriteSet};
 use super::write_cache::WriteCache;
@@ -52,6 +53,7 @@ pub(crate) struct Batch<'a> {
     base: Pin,
     sessions: SessionBatch<'a>,
     cache: &'a RefCell<WriteCache>,
+    range_cache: Option<RangeCache>,
     changes: Changes,
     /// The tree keys whose version in `changes` lacks its value, because that equals the one in `base`.
     copies: BTreeSet<Vec<u8>>,
@@ -123,6 +125,7 @@ impl<'a> Batch<'a> {
             base,
             sessions: SessionBatch::new(sessions),
             cache,
+            range_cache: None,
             changes: Changes::new(),
             history: Vec::new(),
             bytes: 0,
@@ -463,6 +466,15 @@ impl<'a> Batch<'a> {
         self.scan_stored(from, to, |key, stored| self.base.resolve(&key, stored).and_then(|value| visit(key, value)))
     }
 
+    /// Prepares for scans of all current versions in `[from, to)`.
+    pub(super) fn cache_range(&mut self, from: Vec<u8>, to: Bound<Vec<u8>>) -> Result<(), StoreError> {
+        let is_empty = matches!(&to, Bound::Excluded(to) if *to <= from);
+        if !is_empty && !self.range_cache.as_ref().is_some_and(|cache| cache.is_of(&from, &to)) {
+            self.range_cache = Some(RangeCache::read(&self.base, from, to)?);
+        }
+        Ok(())
+    }
+
     /// Like [`Batch::scan`], but may visit pointers in place of large values.
     pub(super) fn scan_stored(
         &self,
@@ -476,7 +488,10 @@ impl<'a> Batch<'a> {
         let pending = self.changes.range((Bound::Included(from.clone()), to.clone()));
         // SUP-4: a wide transaction can scan its own writes for minutes without reading the tree.
         let mut pending = pending.inspect(|_| crate::hangs::progress()).peekable();
-        let base_pairs: Box<dyn Iterator<Item = Result<Pair, StoreError>> + '_> = if from.first() == Some(&b'd') {
+        let cached = self.range_cache.as_ref().and_then(|cache| cache.pairs(&from, &to));
+        let base_pairs: Box<dyn Iterator<Item = Result<Pair, StoreError>> + '_> = if let Some(pairs) = cached {
+            Box::new(pairs.iter().cloned().map(Ok))
+        } else if from.first() == Some(&b'd') {
             Box::new(self.base.current_range(from, to))
         } else {
             Box::new(self.base.stored().range(Bound::Included(from), to))

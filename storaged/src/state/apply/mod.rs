@@ -16,6 +16,7 @@ pub(super) mod etcd;
 pub(super) mod expiry;
 mod expiry_elsewhere;
 pub(super) mod expiry_targets;
+mod range_cache;
 mod replace;
 mod restore;
 mod retained_prefixes;

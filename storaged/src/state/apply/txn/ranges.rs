@@ -41,6 +41,8 @@ pub(crate) fn scan(
 fn scan_all(batch: &mut Batch, start: &[u8], end: &[u8], mut visit: impl FnMut(Item)) -> Result<(), Abort> {
     let (mut count, mut bytes) = batch.written.scanned;
     let fits = |count, bytes| count <= SCAN_KEYS_MAX && bytes <= SCAN_BYTES_MAX;
+    let (from, to) = current_bounds(start, end);
+    batch.cache_range(from, to)?;
     scan(batch, start, end, |stored| {
         (count, bytes) = (count + 1, bytes + stored.key.len() + stored.version_bytes());
         visit(stored.item(batch.base(), true)?);

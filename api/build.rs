@@ -87,8 +87,9 @@ fn compile_native() -> Result<(), Box<dyn Error>> {
     for field in [".mareedb.v1.Rights.etcd_read", ".mareedb.v1.Rights.etcd_write", ".mareedb.v1.Rights.etcd_ranges"] {
         builder = builder.field_attribute(field, r#"#[serde(skip_serializing_if = "Vec::is_empty")]"#);
     }
-    builder =
-        builder.field_attribute(".mareedb.v1.Policy.etcd", r#"#[serde(skip_serializing_if = "Option::is_none")]"#);
+    for field in [".mareedb.v1.Policy.etcd", ".mareedb.v1.Policy.local"] {
+        builder = builder.field_attribute(field, r#"#[serde(skip_serializing_if = "Option::is_none")]"#);
+    }
     // Over REST, the timeout is a query parameter.
     builder = builder.field_attribute(".mareedb.v1.AuthChange.timeout_ms", "#[schemars(skip)]");
     // Documents in `rest` that are `Eq` contain these messages. prost omits `Eq` if a message has a list of messages.

@@ -25,6 +25,20 @@ data:
 
     [etcd]
     enabled = true
+
+    # A sidecar or a port forwarder would look like a user of the pod's machine.
+    [security]
+    local_users = false
+
+    # The names of the client Service, and of the pods.
+    [tls]
+    names = [
+        "mareedb",
+        "mareedb.mareedb",
+        "mareedb.mareedb.svc",
+        "mareedb.mareedb.svc.cluster.local",
+        "*.mareedb-peers.mareedb.svc.cluster.local",
+    ]
 ---
 # Gives each pod its name. The names must resolve before the pods are ready, because readiness needs a quorum.
 apiVersion: v1

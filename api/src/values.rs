@@ -146,7 +146,9 @@ text_values! {
 text_values! {
     /// A cluster privilege, which is a permission that is not tied to keys.
     Power {
-        /// Allows reading the status, metrics and console.
+        /// Allows reading the status, metrics and console, without keys, users and client addresses.
+        Status = "status",
+        /// Allows reading the status, metrics and console in full. Includes `Status`.
         Monitor = "monitor",
         /// Allows managing members, leadership, the licence and TamperLock. Includes `Monitor`.
         Operator = "operator",

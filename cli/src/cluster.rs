@@ -109,7 +109,14 @@ pub enum Command {
     /// Finalize an upgrade once all nodes run the new release. A newer storage format then prevents downgrades.
     ///
     /// In BFT mode, run this on a quorum of the nodes.
-    Finalize,
+    Finalize {
+        /// If anyone can use the cluster, require credentials from other machines, as a new cluster does.
+        #[arg(long)]
+        close: bool,
+        /// If anyone can use the cluster, leave it so until you run `auth close --defaults`.
+        #[arg(long, conflicts_with = "close")]
+        stay_open: bool,
+    },
 }
 
 /// Requests the cluster status. Tries the next endpoint if a node belongs to no cluster, for example because it was
@@ -180,7 +187,7 @@ impl Command {
                 members::drain(&connection, request, no_wait, format).await
             }
             Command::Undrain { name } => members::undrain(&connection, name, format).await,
-            Command::Finalize => members::finalize(&connection, format).await,
+            Command::Finalize { close, stay_open } => members::finalize(&connection, close, stay_open, format).await,
         }
     }
 }

@@ -76,6 +76,11 @@ impl Options {
         Ok(all)
     }
 
+    /// Returns the endpoints in the credentials file. An unusable file is reported when the command connects.
+    pub fn endpoints(&self) -> Vec<String> {
+        Credentials::find(self.credentials.as_deref()).map_or_default(|credentials| credentials.endpoints)
+    }
+
     /// Passes these options to another run of this program, with the password if it has been typed.
     pub fn pass_to(&self, command: &mut Command) {
         for (option, path) in [("--ca", &self.ca), ("--cert", &self.cert), ("--credentials", &self.credentials)] {
@@ -94,7 +99,7 @@ impl Options {
     /// Returns an error if a file is unusable or the credentials are incomplete.
     pub fn security(&self, target: &Target, access: AccessKind) -> Result<(Security, Option<AdminSocket>), Failure> {
         let (mut credentials, local) = (self.credentials()?, target.local.as_ref());
-        let has_tls_files = credentials.ca.is_some() || credentials.cert.is_some();
+        let has_tls_files = credentials.use_tls();
         let security = if target.is_https {
             Security::with_tls(&credentials)
         } else if has_tls_files || target.is_http {

@@ -369,20 +369,6 @@ fn remove_keys(document: &mut Value) {
             }
         }
     }
-    // The headlines of a lost quorum quote the boundaries of the unavailable partitions.
-    let Some(fields) = document.as_object_mut() else { return };
-    let mut has_lost_quorum = false;
-    let lists = fields.iter_mut().filter(|(name, _)| matches!(name.as_str(), "reasons" | "findings"));
-    for finding in lists.filter_map(|(_, list)| list.as_array_mut()).flatten().filter_map(Value::as_object_mut) {
-        if finding.get("code").and_then(Value::as_str) == Some("NO_QUORUM") {
-            finding.remove("headline");
-            has_lost_quorum = true;
-        }
-    }
-    if has_lost_quorum {
-        fields.remove("headline");
-        fields.remove("summary");
-    }
 }
 
 fn remove_secrets(document: &mut Value) {
@@ -408,12 +394,7 @@ mod tests {
     fn user_keys_are_redacted_from_all_documents() {
         let key = "orders/4711";
         let partition = v1::Partition { id: 3, start: key.into(), end: key.into(), ..v1::Partition::default() };
-        let headline = format!("Reads and writes are blocked for the keys before {key}");
-        let lost = v1::Reason { code: "NO_QUORUM".into(), headline: headline.clone(), ..v1::Reason::default() };
         let overview = v1::Overview {
-            headline,
-            summary: format!("A quorum alone may not restore the keys before {key}."),
-            findings: vec![lost.clone()],
             partitions: Some(v1::Partitions { items: vec![partition], ..v1::Partitions::default() }),
             ..v1::Overview::default()
         };
@@ -428,7 +409,6 @@ mod tests {
             ..v1::History::default()
         };
         let status = v1::ClusterStatusResponse {
-            reasons: vec![lost],
             groups: vec![v1::Group { id: 3, start: key.into(), end: key.into(), ..v1::Group::default() }],
             ..v1::ClusterStatusResponse::default()
         };

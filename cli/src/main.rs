@@ -301,7 +301,10 @@ fn run_to_completion<T>(runtime: Runtime, work: impl Future<Output = T>) -> T {
     result
 }
 
-async fn run(cli: Cli) -> Result<Exit, Failure> {
+async fn run(mut cli: Cli) -> Result<Exit, Failure> {
+    if cli.endpoint.is_empty() && cli.config.is_none() {
+        cli.endpoint = cli.security.endpoints();
+    }
     let format = cli.output;
     let file = cli.config.as_deref();
     let access = cli.command.access_kind();

@@ -1,6 +1,7 @@
 //! Membership commands. Each starts a job and follows it to completion.
 
 use crate::address::host;
+use crate::auth;
 use crate::bft;
 use crate::cluster::{document, get_status, is_removed};
 use crate::connect::has_local_only_permissions;
@@ -133,6 +134,21 @@ async fn pending_approvals(connection: &Connection, job: Option<&v1::Job>) -> Re
     bft::get_bft(connection).await.map(Some)
 }
 
+/// Waits until the node at `addr` reports that it will not join.
+async fn refusal(connection: &Connection, addr: &str) -> Failure {
+    let node = connection.to(addr, crate::TIMEOUT);
+    loop {
+        sleep(5 * POLL_INTERVAL).await;
+        let mut reasons = get_status(&node).await.map_or_default(|status| status.reasons).into_iter();
+        if let Some(reason) = reasons.find(|reason| reason.code == "CLUSTER_NOT_LISTED") {
+            let text = output::readable(reason.message.as_bytes());
+            return Failure::Local(format!(
+                "{addr} has not joined: {text}\n       The addition then continues by itself."
+            ));
+        }
+    }
+}
+
 /// Runs `cluster add-node`.
 pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: Format) -> Result<Exit, Failure> {
     let is_table = format == Format::Table;
@@ -174,7 +190,7 @@ pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: F
             output::line(&format!("Syncing data ({})...", size(job.total_bytes)))?;
         }
         let mut progress_line = Progress::new();
-        follow(
+        let addition = follow(
             connection,
             // A cancelled addition becomes a removal, during which the node may still be listed as a member.
             |job| is_added(job.node_id, &job.addr),
@@ -187,8 +203,11 @@ pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: F
                 progress_line.show(&text);
                 Ok(())
             },
-        )
-        .await?;
+        );
+        tokio::select! {
+            result = addition => result?,
+            failure = refusal(connection, &job.addr) => return Err(failure),
+        }
     }
     let is_new_member = |member: &&v1::Member| is_added(member.id, &member.addr);
     let is_complete = |status: &v1::ClusterStatusResponse| {
@@ -410,24 +429,40 @@ pub async fn undrain(connection: &Connection, name: String, format: Format) -> R
 }
 
 /// Runs `cluster finalize`.
-pub async fn finalize(connection: &Connection, format: Format) -> Result<Exit, Failure> {
+pub async fn finalize(connection: &Connection, close: bool, stay_open: bool, format: Format) -> Result<Exit, Failure> {
     // A node that is at its own highest format level reports success, even if other members run a later release.
     let status = get_status(connection).await?;
     let responder = status.members.iter().find(|member| member.name == status.observed_by);
     if responder.is_some_and(|own| status.members.iter().any(|it| is_older(&own.version, &it.version))) {
         return Err(Failure::Local("this node still runs the previous release: upgrade all nodes first".into()));
     }
+    let closes = close && crate::node::get_status(connection).await?.security.is_some_and(|it| it.is_open);
+    let is_admin = |caller: v1::Caller| caller.rights.is_some_and(|it| it.powers.iter().any(|power| power == "admin"));
+    if closes && !is_admin(auth::caller(connection).await?) {
+        let message =
+            "--close needs an admin; nothing was changed\n       Run it as root on a node, without --endpoint.";
+        return Err(Failure::Local(message.into()));
+    }
+    let close_cluster = async || {
+        if closes {
+            auth::apply(connection, v1::AuthChange { close_with_defaults: Some(true), ..Default::default() }).await?;
+            output::to_stderr(&format!("{}\n", auth::CLOSED));
+        }
+        Ok::<_, Failure>(())
+    };
+    let stay_open = stay_open || closes;
     let is_job = |job: &v1::Job| job.kind == JobKind::Finalize.as_str();
     // In BFT mode, the job also disappears when approvals are withdrawn. Only a request that starts no job proves
     // success.
     loop {
         let response = connection
             .call(START_JOB, |channel, timeout_ms| async move {
-                Connection::cluster(channel).finalize(v1::FinalizeRequest { timeout_ms }).await
+                Connection::cluster(channel).finalize(v1::FinalizeRequest { timeout_ms, stay_open }).await
             })
             .await?;
         let job = response.get_ref().jobs.iter().find(|job| is_job(job));
         if let Some(status) = pending_approvals(connection, job).await? {
+            close_cluster().await?;
             return bft::print_approval(&status, format);
         }
         follow(connection, |job| is_job(job) && !job.waits_for.starts_with(APPROVALS), |_| Ok(())).await?;
@@ -435,6 +470,7 @@ pub async fn finalize(connection: &Connection, format: Format) -> Result<Exit, F
             break;
         }
     }
+    close_cluster().await?;
     match format {
         Format::Json => output::json(&document(&get_status(connection).await?)?),
         Format::Table => output::line(

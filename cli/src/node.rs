@@ -36,7 +36,10 @@ pub async fn get_status(connection: &Connection) -> Result<v1::NodeStatusRespons
 
 /// Formats the node's TLS, authentication, sandbox and audit status.
 fn security(status: &v1::Security) -> String {
-    let mut lines = vec![format!("TLS: {}", status.tls_mode)];
+    let mut lines = vec![match status.tls_mode.as_str() {
+        "off" if !status.key_fingerprint.is_empty() => "TLS: automatic".to_owned(),
+        mode => format!("TLS: {mode}"),
+    }];
     let expiries =
         |kind| status.needed_certificates.iter().filter(move |it| it.kind == kind).map(|it| it.expires_unix_ms);
     if let Some(until) = expiries("node").next() {
@@ -49,6 +52,11 @@ fn security(status: &v1::Security) -> String {
         ("etcd_client_ca", "CA of etcd clients"),
     ] {
         lines.extend(expiries(kind).min().map(|until| format!("  {name} until {:.10}", time::show(until))));
+    }
+    for (name, fingerprint) in
+        [("Key of this node", &status.key_fingerprint), ("Keys of all members", &status.members_fingerprint)]
+    {
+        lines.extend((!fingerprint.is_empty()).then(|| format!("  {name}: {fingerprint}")));
     }
     if !status.certificate_problem.is_empty() {
         lines.push(format!("  The new certificate file was rejected: {}", status.certificate_problem));
@@ -68,7 +76,11 @@ fn security(status: &v1::Security) -> String {
         );
     }
     // SEC-12: warn if the node is open to anonymous clients.
-    let open = if status.is_open {
+    let open = if status.has_etcd_accounts && status.is_open {
+        "; the etcd port requires its accounts, but anyone can read and write all native keys (docs/users.md)"
+    } else if status.has_etcd_accounts {
+        "; the etcd port requires its own accounts"
+    } else if status.is_open {
         "; anyone who can reach the node's ports can read and write all keys (docs/users.md)"
     } else {
         ""

@@ -2,7 +2,7 @@
 
 use crate::nearest::nearest;
 use crate::problems::{Problem, Problems};
-use crate::schema::Config;
+use crate::schema::{Config, TlsMode};
 use crate::syntax;
 use crate::validate::{Findings, validate};
 use serde::Deserialize;
@@ -192,6 +192,9 @@ fn read(text: &str, problems: &mut Vec<Problem>) -> Option<(Config, Lines, bool)
                     values.extend(intended.map(|intended| (key.to_owned(), intended)));
                 }
             }
+        }
+        if section == "tls" && ["file", "key_file", "ca_file"].iter().any(|key| values.contains_key(*key)) {
+            values.entry("mode").or_insert(TlsMode::Permissive.as_str().into());
         }
         good.insert(section.to_owned(), toml::Value::Table(values));
     }

@@ -21,6 +21,8 @@ pub struct Config {
     pub limits: Limits,
     /// Logging settings.
     pub log: Log,
+    /// Who may use the cluster without credentials.
+    pub security: Security,
     /// TLS settings for all ports.
     pub tls: Tls,
     /// Audit log settings.
@@ -56,7 +58,8 @@ pub struct Server {
     /// Origins that may call the REST API and the etcd API from a browser (CORS), such as `["https://app.example"]` or
     /// `["*"]`. Other origins are rejected, except for [etcd calls with a token](etcd.md#browsers).
     pub origins: Vec<String>,
-    /// Whether the list of slow requests shows keys (up to their last `/`) and the console shows partition boundaries.
+    /// Whether callers with the `monitor` privilege see the keys of slow requests (up to their last `/`), and partition
+    /// boundaries in the console.
     pub show_keys: bool,
     /// Whether each daemon runs in a [sandbox](sandbox.md).
     pub sandbox: bool,
@@ -386,12 +389,31 @@ impl Default for Log {
     }
 }
 
+/// `[security]`
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Security {
+    /// Whether a new cluster lets anyone who can reach a port read and write all keys. Set it on all nodes before they
+    /// form the cluster. Afterwards, use the [`auth` commands](users.md#open-or-close-a-cluster).
+    pub open: bool,
+    /// Whether root and the login users of this machine [need no credentials](users.md#callers-without-credentials). If
+    /// not, only the node's own user is trusted.
+    pub local_users: bool,
+}
+
+impl Default for Security {
+    fn default() -> Self {
+        Security { open: false, local_users: true }
+    }
+}
+
 /// `[tls]`
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Tls {
-    /// TLS mode: `off`, `permissive` (all ports accept TLS and plaintext connections) or `required` (only health
-    /// checks are served in plaintext). See [TLS](tls.md).
+    /// Whether the node uses a certificate from [your own CA](tls.md#use-your-own-ca): `off` (it uses the cluster's),
+    /// `permissive` (it uses `file`) or `required` (peers need one too, and only health checks are served in plaintext).
+    /// Setting `file`, `key_file` or `ca_file` changes the default to `permissive`.
     pub mode: TlsMode,
     /// PEM file that contains the node's private key, its certificate and the CA certificates. Changes to the file take
     /// effect within two seconds.
@@ -404,18 +426,21 @@ pub struct Tls {
     /// trust. A client still gets the certificate in `file` if only that one is valid for the name that it requests, or
     /// for the IP address that the CLI or the Rust client uses.
     pub public_file: Option<String>,
+    /// Further host names and IP addresses for the certificate that the node issues to itself, such as those of a load
+    /// balancer.
+    pub names: Vec<String>,
 }
 
-/// The kinds of connection that a node accepts and opens.
+/// How a node uses a certificate from the operator's CA. It accepts TLS in every mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TlsMode {
-    /// Plaintext connections only.
+    /// It has none.
     #[default]
     Off,
-    /// Both plaintext and TLS connections.
+    /// It presents its own, but does not need one from its peers.
     Permissive,
-    /// TLS connections only.
+    /// Its peers need one, and its clients need TLS.
     Required,
 }
 
@@ -438,6 +463,7 @@ impl Default for Tls {
             key_file: None,
             ca_file: None,
             public_file: None,
+            names: Vec::new(),
         }
     }
 }
@@ -479,12 +505,12 @@ pub struct Etcd {
     /// Interval between progress notifications on an idle watch that has requested them. Between 100 and 3,600,000.
     pub progress_ms: u64,
     /// PEM file with the certificate and chain that this port presents instead of the node's own, such as etcd's
-    /// `server.crt`. Requires `tls.mode`. See [existing certificates](tls.md#keep-the-certificates-of-etcd).
+    /// `server.crt`. See [existing certificates](tls.md#keep-the-certificates-of-etcd).
     pub cert_file: Option<String>,
     /// PEM file with the private key for `cert_file`, if that is not in the same file.
     pub key_file: Option<String>,
-    /// PEM file with further CAs for the clients of this port. Their certificates name a user by the common name, and
-    /// never a node. Requires `tls.mode`.
+    /// PEM file with further CAs for the clients of this port. Their certificates give access to all etcd keys, unless
+    /// a user has their common name.
     pub client_ca_file: Option<String>,
     /// Whether this node rejects etcd clients until an [import](move-from-etcd.md) or a restore has filled the etcd
     /// keys, so that they never see an empty store. It has no effect once there have been any such keys. Set it on all

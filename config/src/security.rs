@@ -4,13 +4,13 @@ use crate::schema::{Config, TlsMode};
 use crate::validate::{Findings, add_finding};
 
 impl Config {
-    /// Returns the setting and the path of each file with certificates or keys that the node reads if TLS is enabled.
+    /// Returns the setting and the path of each file with certificates or keys that the node reads.
     pub fn certificate_files(&self) -> impl Iterator<Item = (&'static str, &String)> {
-        let (tls, etcd) = (&self.tls, &self.etcd);
+        let (tls, etcd, has_own) = (&self.tls, &self.etcd, self.tls.mode != TlsMode::Off);
         let all = [
-            ("tls.file", Some(&tls.file)),
-            ("tls.key_file", tls.key_file.as_ref()),
-            ("tls.ca_file", tls.ca_file.as_ref()),
+            ("tls.file", has_own.then_some(&tls.file)),
+            ("tls.key_file", tls.key_file.as_ref().filter(|_| has_own)),
+            ("tls.ca_file", tls.ca_file.as_ref().filter(|_| has_own)),
             ("tls.public_file", tls.public_file.as_ref()),
             ("etcd.cert_file", etcd.cert_file.as_ref().filter(|_| etcd.enabled)),
             ("etcd.key_file", etcd.key_file.as_ref().filter(|_| etcd.enabled)),
@@ -31,9 +31,6 @@ pub(crate) fn check_security(config: &Config, findings: &mut Findings) {
     for (key, path) in paths.chain(config.server.sandbox_reads.iter().map(|path| ("server.sandbox_reads", path))) {
         if !path.starts_with('/') {
             add_finding(findings, key, format!("'{path}' must be an absolute path"));
-        }
-        if key.starts_with("etcd.") && config.tls.mode == TlsMode::Off {
-            add_finding(findings, key, "requires TLS: give the node a certificate and set tls.mode (docs/tls.md)");
         }
     }
     if etcd.key_file.is_some() && etcd.cert_file.is_none() {

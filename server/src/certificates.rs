@@ -4,7 +4,7 @@
 //! supervisor thread because disk reads can hang.
 
 use super::threads;
-use mareedb_config::{Config, TlsMode};
+use mareedb_config::Config;
 use mareedb_ipc::ExitCode;
 use mareedb_ipc::file_broker::{Certificates, SharedValue};
 use mareedb_ipc::world::wall_ms;
@@ -61,14 +61,14 @@ fn read(config: &Config, node: String) -> Result<Certificates, Problem> {
 
 /// Validates the certificates and returns their expiry time in Unix seconds.
 fn check(config: &Config, read: &Certificates) -> Result<u64, Problem> {
-    NodeTls::from_files(&read.files, &config.cluster.name, &read.node, read.checked_unix_s)
-        .map(|tls| tls.expires_unix_s)
+    NodeTls::from_files(&read.files, None, &config.cluster.name, &read.node, read.checked_unix_s)
+        .map(|tls| tls.expires_unix_s().unwrap_or(u64::MAX))
         .map_err(|error| problem(error.setting, config.certificate_path(error.setting), &error.reason))
 }
 
-/// Reads and validates the certificates. Returns them with their expiry time, or `None` if TLS is off.
+/// Reads and validates the certificates. Returns them with their expiry time, or `None` if there are none.
 pub fn load(config: &Config) -> Result<Option<(Certificates, u64)>, Problem> {
-    if config.tls.mode == TlsMode::Off {
+    if config.certificate_files().next().is_none() {
         return Ok(None);
     }
 

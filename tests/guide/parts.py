@@ -6,7 +6,7 @@ from functools import partial
 
 from machine import Machine
 from releases import from_package
-from security import copy_users, disable_security, enable_security, require_authentication
+from security import check_stranger, copy_users, disable_security, enable_security, require_authentication
 from walk import SourceWalk, Walk, section, settings
 
 KILL = "systemctl kill --signal KILL mareedb; systemctl stop mareedb"
@@ -35,8 +35,7 @@ def set_up_three(walk, members):
     for machine in members:
         walk.install(machine, settings(machine, members))
     walk.start_together(members)
-    if walk.is_secure:
-        require_authentication(walk, members)
+    require_authentication(walk, members)
     for machine in members:
         walk.type_as_user(machine, "maree-db-cli cluster status", """
 Cluster: HEALTHY
@@ -78,6 +77,9 @@ def raft(walk, machines, next_server):
     for number in range(100):
         load.request(number, "PUT", f"guide-large-{number}", os.urandom(100_000).hex(), lambda response: True)
 
+    if not walk.is_secure:
+        check_stranger(walk, node2)
+
     # Run the guide's last section now, while the membership still matches its screen.
     section("Cluster monitoring dashboard")
     walk.check_console(node1, initial_members, is_bft=False)
@@ -118,7 +120,7 @@ def raft(walk, machines, next_server):
     load = walk.load(members)
     section("Backups (not in the guide)")
     back_up(walk, node1)
-    section("Turning TLS and authentication " + ("off" if walk.is_secure else "on") + " under load (not in the guide)")
+    section("Turning the operator's CA and policy " + ("off" if walk.is_secure else "on") + " under load (not in the guide)")
     (disable_security if walk.is_secure else enable_security)(walk, members, load)
     failed += load.finish()
     section("Uninstalling, with the data on a separate volume")
@@ -182,6 +184,9 @@ def start_bft(walk, members):
         for machine in members[1:]:
             copy_users(walk, members[0], machine)
             walk.check_secure(machine)
+    else:
+        walk.hand_out_credentials(members)
+        check_stranger(walk, members[0])
 
 
 def check_bft_status(walk, members, tolerance):
@@ -253,8 +258,7 @@ def sizes(walk, machines, next_server):
     for machine in five:
         walk.install(machine, settings(machine, five))
     walk.start_together(five)
-    if walk.is_secure:
-        require_authentication(walk, five)
+    require_authentication(walk, five)
     check_quorum(walk, five, 3)
     for machine in five:
         walk.type(machine, "systemctl stop mareedb")
@@ -289,8 +293,7 @@ auto_discover = true
 """)
     took = walk.start_together(initial_members)
     print(f"\nHEALTHY after {took:.1f} s", flush=True)
-    if walk.is_secure:
-        require_authentication(walk, initial_members)
+    require_authentication(walk, initial_members)
     walk.type_as_user(initial_members[0], "maree-db-cli cluster status | grep Members", "Members: 3/3 online")
     load = walk.load(initial_members)
     seen = walk.type(other, "avahi-browse -rtp _mareedb._tcp")
@@ -317,10 +320,10 @@ def main(package, source, next_server, base, scratch, cgroup, *parts):
     subprocess.run("mount -t tmpfs tmpfs /run; ip link set lo up; ip link add guide type bridge; ip address add 192.168.1.1/24 dev guide; ip link set guide up",
                    shell=True, check=True)
     results = []
-    for is_secure in (True, False):
+    for is_secure in (False, True):
         for name in parts:
             part, count = PARTS.get(name) or (partial(from_package, name.removeprefix("from-")), 3)
-            title = f"{name}, with TLS, authentication and sandboxes {'on' if is_secure else 'off'}"
+            title = f"{name}, with {'a CA and the strictest policy' if is_secure else 'the default security'}"
             print(f"\n==== {title}", flush=True)
             run = f"{name}-{is_secure}"
             booted = [Machine(number, base, f"{scratch}/{run}", f"{cgroup}/{run}") for number in (*range(1, count + 1), 99)]

@@ -2,6 +2,7 @@
 import json
 import os
 
+from security import check_stranger
 from walk import ROOT, documented_commands, section, settings
 
 # scripts/guide prepares the package of the release here.
@@ -40,6 +41,15 @@ def from_package(version, walk, machines, next_server):
     if walk.is_secure:
         for machine in machines:
             walk.check_secure(machine)
+    else:
+        section("Closing the cluster")
+        walk.type(machines[0], "maree-db-cli cluster status | grep -o 'Anonymous clients in the last hour: .*192.168.1.1\\b'")
+        walk.type(machines[0], "maree-db-cli auth on")
+        walk.hand_out_credentials(machines[:1])
+        failed, load = load.finish(), walk.load(machines)
+        walk.type(machines[0], "maree-db-cli auth close --defaults")
+        check_stranger(walk, machines[1])
+        return failed + load.finish()
     return load.finish()
 
 
@@ -70,7 +80,7 @@ def finalize(walk, machines):
     """Finalizes the upgrade, and checks the old data and a transaction across partitions."""
     section("Finalizing the upgrade")
     first = machines[0]
-    walk.type(first, "maree-db-cli cluster finalize")
+    walk.type(first, "maree-db-cli cluster finalize" + ("" if walk.is_secure else " --stay-open"))
     walk.type(first, "maree-db-cli partition split guide-c")
     puts = [{"put": {"key": key, "value": "new"}} for key in ("guide-after", "guide-later")]
     first.run("cat >/tmp/txn.json", json.dumps({"success": puts}))

@@ -1,12 +1,48 @@
-"""Enables and disables TLS, authentication and sandboxes on the machines."""
+"""Hands out credentials, and checks what a machine without any can do."""
+import glob
+import http.client
+import json
 import re
+import subprocess
 import sys
 
-from walk import SETTINGS
+from walk import ROOT, SETTINGS, section
+
+# The operations that need no credentials, because they only describe the cluster or the API.
+PUBLIC = re.compile(r"GET /(|cluster|docs.*|healthz|readyz|metrics|openapi.json|v1/(node|bft|tamperlock|auth/whoami|cluster(/(elections|events|history|jobs|overview))?))"
+                    r"|.*\.(Auth/WhoAmI|Node/Status|Trust/Status|Cluster/(Bft|Elections|History|Jobs|Overview|Status))")
+
+
+def check_stranger(walk, machine):
+    """Calls every route and RPC of a node from a host that has no credentials."""
+    section("A machine without credentials (not in the guide)")
+
+    def request(method, path):
+        connection = http.client.HTTPConnection(machine.host, 8080, timeout=10)
+        connection.request(method, path)
+        return connection.getresponse()
+
+    paths = json.load(request("GET", "/openapi.json"))["paths"]
+    is_rejected = {f"{method.upper()} {path}": request(method.upper(), re.sub("[{}]", "", path)).status == 401
+                   for path, methods in paths.items() for method in methods if method != "parameters"}
+    for name in glob.glob(f"{ROOT}/api/proto/mareedb/v1/*.proto"):
+        with open(name) as file:
+            services = re.findall(r"(?ms)^service (\w+) \{(.*?)^\}", file.read())
+        for path in (f"/mareedb.v1.{service}/{rpc}" for service, body in services for rpc in re.findall(r"rpc (\w+)\(", body)):
+            curl = ["curl", "-si", "-m", "10", "--noproxy", "*", "--http2-prior-knowledge", "-H", "content-type: application/grpc",
+                    "--data-binary", "@-", f"http://{machine.host}:7001{path}"]
+            is_rejected[path] = b"grpc-status: 16" in subprocess.run(curl, input=bytes(5), capture_output=True).stdout
+    served = [name for name, rejected in is_rejected.items() if not rejected and not PUBLIC.fullmatch(name)]
+    print(f"{sum(is_rejected.values())} of {len(is_rejected)} operations were rejected; served without being public: {served}", flush=True)
+    walk.differences += len(served)
+    walk.type(walk.workstation, f"maree-db-cli --endpoint {machine.host} get guide-0-0 2>&1 | grep -c 'user credentials'", "1")
 
 
 def require_authentication(walk, members):
-    """Requires authentication on a new cluster that already requires TLS, following docs/users.md."""
+    """Gives the load its credentials, and makes a cluster with the operator's CA require them from everyone."""
+    if not walk.is_secure:
+        walk.hand_out_credentials(members[:1])
+        return
     walk.add_users(members[0])
     walk.type(members[0], "maree-db-cli auth close")
     for machine in members:
@@ -21,16 +57,14 @@ def set_everywhere(walk, members, old, new):
 
 
 def enable_security(walk, members, load):
-    """Secures a running cluster, following docs/tls.md, docs/users.md and docs/sandbox.md."""
+    """Moves a running cluster to the operator's CA and the strictest policy, following docs/tls.md and docs/users.md."""
     first = members[0]
+    walk.ca += walk.workstation.run("cat ca.pem").stdout
+    load.tls = walk.tls()
     for machine in members:
         walk.certify(machine, "permissive")
-    set_everywhere(walk, members, "sandbox = false", "sandbox = true")
-    load.tls = walk.tls()
+        walk.restart(machine)
     set_everywhere(walk, members, "permissive", "required")
-    walk.add_users(first)
-    load.credentials = walk.credentials
-    walk.type(first, "maree-db-cli auth show")
     walk.type(first, "maree-db-cli auth close")
     walk.check_secure(first)
     walk.type(first, "grep -c 'close the cluster' /var/log/mareedb/audit.jsonl", "1")
@@ -43,7 +77,7 @@ def enable_security(walk, members, load):
 
 
 def disable_security(walk, members, load):
-    """Disables authentication and TLS on a running cluster, following docs/tls.md."""
+    """Opens a running cluster, and stops using the operator's CA."""
     first = members[0]
     walk.type(first, "maree-db-cli auth off")
     load.credentials = {}

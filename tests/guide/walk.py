@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 import time
+import tomllib
 
 from load import Load
 
@@ -49,10 +50,10 @@ def normalize(text):
 
 class Walk:
     def __init__(self, package, workstation, is_secure):
-        """`workstation` holds the CA and is not a node. `is_secure` enables TLS, authentication and sandboxes."""
+        """`workstation` is not a node. `is_secure` adds a CA of the operator's and the strictest policy to the defaults."""
         self.package, self.workstation, self.is_secure = package, workstation, is_secure
         self.differences = 0
-        # The headers that clients send once authentication is enabled.
+        # The headers that clients send once they have credentials.
         self.credentials = {}
         self.create_ca()
 
@@ -93,7 +94,7 @@ class Walk:
         self.install_files(machine)
         self.type(machine, "useradd -m anna")
         self.type(machine, "systemctl is-active mareedb || true", "inactive")
-        machine.run(f"cat >{SETTINGS}", settings + ("" if self.is_secure else "[server]\nsandbox = false\n"))
+        machine.run(f"cat >{SETTINGS}", settings)
         if self.is_secure:
             self.certify(machine, "required")
         self.type(machine, "maree-db-server --check")
@@ -162,7 +163,16 @@ class Walk:
         return ssl.create_default_context(cadata=self.ca)
 
     def load(self, machines):
-        return Load([machine.host for machine in machines], self.tls() if self.is_secure else None, self.credentials)
+        return Load([machine.host for machine in machines], self.tls() if self.credentials else None, self.credentials)
+
+    def hand_out_credentials(self, machines):
+        """Gives the load credentials for a default cluster. In BFT mode, each of `machines` has its own CA."""
+        file = tomllib.loads(machines[0].run("maree-db-cli user credentials till --write guide-").stdout)
+        users = machines[0].run("maree-db-cli auth export").stdout
+        self.ca, self.credentials = file["ca_pem"], {"Authorization": f"Bearer {file['token']}"}
+        for machine in machines[1:]:
+            machine.run("maree-db-cli auth import -", users)
+            self.ca += machine.run("maree-db-cli cert ca").stdout
 
     def check_console(self, machine, members, is_bft):
         """Checks the guide's dashboard in Chromium."""

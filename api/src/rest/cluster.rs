@@ -334,6 +334,7 @@ mod tests {
     fn status() -> v1::ClusterStatusResponse {
         v1::ClusterStatusResponse {
             schema_version: 1,
+            is_status_only: false,
             cluster_id: Some("0".repeat(32)),
             verdict: "degraded".into(),
             reasons: vec![v1::Reason {

@@ -1,5 +1,6 @@
 //! The `auth`, `user` and `role` commands. See docs/users.md.
 
+mod credentials;
 mod render;
 mod users;
 
@@ -14,14 +15,17 @@ use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_client::{Connection, Error, Repeat};
 use std::path::PathBuf;
 
+/// The confirmation that a cluster has the policy of a new one.
+pub const CLOSED: &str = "Other machines now need credentials. To create them, run: maree-db-cli user credentials NAME";
+
 /// Options that specify a set of permissions.
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct PermissionArgs {
     /// Role whose permissions apply. Not valid for the role commands.
     #[arg(long = "role", value_name = "NAME", value_delimiter = ',')]
     roles: Vec<String>,
     /// Cluster privilege, which is a permission that does not apply to keys.
-    #[arg(long = "power", value_name = "POWER", value_delimiter = ',', value_parser = ["monitor", "operator", "proofs", "backup", "admin"])]
+    #[arg(long = "power", value_name = "POWER", value_delimiter = ',', value_parser = ["status", "monitor", "operator", "proofs", "backup", "admin"])]
     powers: Vec<String>,
     /// Read access to the keys with this prefix. Use '' for all keys; * is not a wildcard.
     #[arg(long, value_name = "PREFIX")]
@@ -37,6 +41,12 @@ pub struct PermissionArgs {
     etcd_write: Vec<String>,
 }
 
+impl PermissionArgs {
+    fn is_empty(&self) -> bool {
+        v1::Rights::from(self.clone()) == v1::Rights::default()
+    }
+}
+
 impl From<PermissionArgs> for v1::Rights {
     fn from(PermissionArgs { roles, powers, read, write, etcd_read, etcd_write }: PermissionArgs) -> v1::Rights {
         v1::Rights { roles, powers, read, write, etcd_read, etcd_write, etcd_ranges: Vec::new() }
@@ -46,15 +56,22 @@ impl From<PermissionArgs> for v1::Rights {
 /// Subcommands of `auth`.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Enable authentication. Anonymous clients can still do everything except manage users.
+    /// Check credentials on an open cluster. Anonymous clients can still do everything except manage users.
     On {
         /// Proceed even if authentication is required, which undoes `auth close`.
         #[arg(long)]
         reopen: bool,
     },
-    /// Require authentication. Anonymous clients keep only the permissions given here.
-    Close(PermissionArgs),
-    /// Disable authentication. Users and roles are kept.
+    /// Require credentials, even on the nodes. Clients without them keep only the permissions given here.
+    Close {
+        #[command(flatten)]
+        permissions: PermissionArgs,
+        /// Apply the rules of a new cluster instead: the users of a node's machine need no credentials, and anyone may
+        /// see the status.
+        #[arg(long, conflicts_with = "PermissionArgs")]
+        defaults: bool,
+    },
+    /// Let anyone who can reach a port read and write all keys. Users and roles are kept.
     Off,
     /// Show the authentication mode, the policy in effect on each member, and recent anonymous clients.
     Show,
@@ -68,7 +85,7 @@ pub enum Command {
     },
     /// Print the users, roles and authentication mode as JSON, including password and token hashes.
     Export,
-    /// Replace the users, roles and authentication mode with those from `auth export`.
+    /// Replace the users, roles and authentication mode with those from `auth export`. A closed cluster stays closed.
     Import {
         /// File to import, or - for standard input.
         file: PathBuf,
@@ -93,13 +110,18 @@ pub async fn caller(connection: &Connection) -> Result<v1::Caller, Failure> {
     Ok(call.await?.into_inner())
 }
 
-/// Applies a policy change, then prints `message` and the new token, if there is one.
-pub async fn change(
-    connection: &Connection,
-    change: v1::AuthChange,
-    message: &str,
-    format: Format,
-) -> Result<Exit, Failure> {
+/// Returns the status of the policy, including the cluster's CA, which this creates if necessary.
+pub async fn with_authorities(connection: &Connection) -> Result<v1::AuthStatus, Failure> {
+    let status = get(connection, false).await?;
+    if !status.authorities.is_empty() {
+        return Ok(status);
+    }
+    apply(connection, v1::AuthChange { rotate_authority: Some(false), ..v1::AuthChange::default() }).await?;
+    get(connection, false).await
+}
+
+/// Applies a policy change, and prints a note if it is not in effect everywhere.
+pub async fn apply(connection: &Connection, change: v1::AuthChange) -> Result<v1::AuthChanged, Failure> {
     let call = connection.call(Repeat::Never, async |channel, timeout_ms| {
         Connection::auth(channel).change(v1::AuthChange { timeout_ms, ..change.clone() }).await
     });
@@ -121,6 +143,17 @@ pub async fn change(
             "note: in BFT mode each node has its own users. This change applies only to the node that received it.\n",
         );
     }
+    Ok(changed)
+}
+
+/// Applies a policy change, then prints `message` and the new token, if there is one.
+pub async fn change(
+    connection: &Connection,
+    change: v1::AuthChange,
+    message: &str,
+    format: Format,
+) -> Result<Exit, Failure> {
+    let changed = apply(connection, change).await?;
     match format {
         Format::Json => output::json(&changed),
         Format::Table if changed.token.is_empty() => output::line(message),
@@ -144,7 +177,16 @@ impl Command {
         let message = match self {
             Command::On { reopen } => {
                 // Rerunning a setup script must not reopen the cluster to anonymous clients.
-                if !reopen && policy(connection, false).await?.mode == AuthMode::Closed.as_str() {
+                let policy = policy(connection, false).await?;
+                if !reopen && policy.local.is_some() {
+                    let changed = v1::AuthChanged { number: policy.number, ..v1::AuthChanged::default() };
+                    return show(
+                        &changed,
+                        |_| "Authentication is already enabled. Nothing was changed.\n".into(),
+                        format,
+                    );
+                }
+                if !reopen && policy.mode == AuthMode::Closed.as_str() {
                     let error = ApiError::new(
                         ErrorCode::PreconditionFailed,
                         "the cluster requires authentication, and this command would reopen it to anonymous clients",
@@ -158,7 +200,11 @@ impl Command {
                  maree-db-cli auth show, then maree-db-cli auth close"
                     .into()
             }
-            Command::Close(permissions) => {
+            Command::Close { defaults: true, .. } => {
+                request.close_with_defaults = Some(true);
+                CLOSED.into()
+            }
+            Command::Close { permissions, .. } => {
                 let retained = render::permissions(Some(request.close.insert(permissions.into())));
                 format!("Authentication is now required. Anonymous clients keep: {retained}")
             }
@@ -176,12 +222,13 @@ impl Command {
                         file.display()
                     ))
                 };
+                let current = policy(connection, false).await?.mode;
                 let policy: &v1::Policy = request.import.insert(parsed.map_err(invalid_export)?);
                 format!(
                     "imported {} users and {} roles; the mode is {}",
                     policy.users.len(),
                     policy.roles.len(),
-                    policy.mode
+                    if current == AuthMode::Closed.as_str() { &current } else { &policy.mode }
                 )
             }
             Command::Export => return output::json(&policy(connection, true).await?),

@@ -38,7 +38,7 @@ pub(super) fn permissions(permissions: Option<&v1::Rights>) -> String {
 
 pub(super) fn users(users: &[v1::User]) -> String {
     if users.is_empty() {
-        return "There are no users. To add the first one: maree-db-cli user add NAME --power admin\n".into();
+        return "There are no users. To add the first one: maree-db-cli user credentials NAME --write PREFIX\n".into();
     }
     let token = |token: &v1::Token| match token.expires_unix_ms {
         0 => token.id.clone(),
@@ -78,7 +78,7 @@ pub(super) fn status(status: &v1::AuthStatus) -> String {
     let anonymous = match mode {
         AuthMode::Closed => permissions(policy.anonymous.as_ref()),
         AuthMode::Off | AuthMode::On if policy.etcd.as_ref().is_some_and(|accounts| accounts.enabled) => {
-            "all native keys, and all privileges except admin and backup".into()
+            "all native keys, and all privileges except admin, backup and, on other machines, operator".into()
         }
         AuthMode::Off | AuthMode::On => "all keys, and all privileges except admin".into(),
     };
@@ -88,6 +88,9 @@ pub(super) fn status(status: &v1::AuthStatus) -> String {
         policy.users.len(),
         policy.roles.len()
     );
+    if let Some(local) = policy.local.as_ref().filter(|_| mode == AuthMode::Closed) {
+        out += &format!("Login users of a node: {}\nRoot and the node's user: everything\n", permissions(Some(local)));
+    }
     if let Some(v1::EtcdAccounts { enabled, users, roles }) = &policy.etcd {
         let state = if *enabled { "required on the etcd port" } else { "disabled" };
         out += &format!("etcd accounts: {state}; users: {}, roles: {}\n", users.len(), roles.len());
@@ -99,14 +102,14 @@ pub(super) fn status(status: &v1::AuthStatus) -> String {
         let number = if it.tls_mode.is_empty() { "no response".into() } else { it.number.to_string() };
         [it.node.clone(), or_dash(&it.tls_mode), or_dash(&it.mode), number]
     };
-    out += &format!("\n{}", table(["NODE", "TLS", "MODE", "CHANGES"], status.members.iter().map(member)));
+    out += &format!("\n{}", table(["NODE", "TLS.MODE", "MODE", "CHANGES"], status.members.iter().map(member)));
     let caller = |it: &v1::AnonymousCaller| {
         let since = ago(crate::now_ms().saturating_sub(it.at_unix_ms));
         [it.address.clone(), it.node.clone(), it.call.clone(), thousands(it.count), format!("{since} ago")]
     };
     match &status.anonymous_callers[..] {
-        _ if mode != AuthMode::On => out,
-        [] => out + "\nNo anonymous clients in the last hour. Next: maree-db-cli auth close\n",
+        _ if mode == AuthMode::Closed => out,
+        [] => out + "\nNo anonymous clients in the last hour. Next: maree-db-cli auth close --defaults\n",
         callers => {
             out + "\nAnonymous clients in the last hour:\n"
                 + &table(["ADDRESS", "NODE", "CALL", "COUNT", "LAST"], callers.iter().map(caller))

@@ -1,5 +1,6 @@
 //! The `user` and `role` commands.
 
+use super::credentials::CredentialsArgs;
 use super::{PermissionArgs, change, policy, render, show};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
@@ -28,6 +29,8 @@ pub enum UserCommand {
         #[arg(long)]
         no_password: bool,
     },
+    /// Create credentials for a client on another machine: the endpoints, the CA, and a token or a certificate.
+    Credentials(CredentialsArgs),
     /// List the users with their permissions and tokens.
     List,
     /// Set a user's password. Prompts for the password, or reads it from standard input.
@@ -38,9 +41,9 @@ pub enum UserCommand {
         #[arg(long)]
         no_password: bool,
     },
-    /// Grant permissions to a user.
+    /// Grant permissions to a user, or to `local`, which stands for the login users of a node's machine.
     Grant(GrantArgs),
-    /// Revoke permissions from a user.
+    /// Revoke permissions from a user, or from `local`.
     Revoke(GrantArgs),
     /// Remove a user. The user's tokens and certificates stop working.
     Remove {
@@ -55,7 +58,7 @@ pub enum UserCommand {
         #[arg(long, value_parser = crate::ttl_ms)]
         ttl: Option<u64>,
     },
-    /// Remove a token.
+    /// Remove a token, or a certificate from `user credentials`.
     RemoveToken {
         /// Token ID, as shown by `user list`.
         id: String,
@@ -101,8 +104,7 @@ impl GrantArgs {
 
     /// Returns a usage error if no permission was specified.
     fn require_permissions(self) -> Result<GrantArgs, Failure> {
-        let PermissionArgs { roles, powers, read, write, etcd_read, etcd_write } = &self.rights;
-        match [roles, powers, read, write, etcd_read, etcd_write].iter().all(|list| list.is_empty()) {
+        match self.rights.is_empty() {
             true => Err(Failure::Usage(
                 "no permission specified: use --read, --write, --etcd-read, --etcd-write, --power or --role".into(),
             )),
@@ -124,6 +126,7 @@ impl UserCommand {
         let mut request = v1::AuthChange::default();
         let message;
         match self {
+            UserCommand::Credentials(arguments) => return arguments.run(connection, format).await,
             UserCommand::List => {
                 let policy = policy(connection, false).await?;
                 return show(&policy.users, |users| render::users(users) + &render::etcd_accounts(&policy), format);
@@ -149,7 +152,8 @@ impl UserCommand {
             }
             UserCommand::Token { name, ttl } => {
                 message = format!("Created a token for {name}. It is shown only once.");
-                request.add_token = Some(v1::TokenChange { user: name, ttl_ms: ttl.unwrap_or(0) });
+                request.add_token =
+                    Some(v1::TokenChange { user: name, ttl_ms: ttl.unwrap_or(0), ..Default::default() });
             }
             UserCommand::RemoveToken { id } => (message, request.remove_token) = ("removed the token".into(), Some(id)),
         }

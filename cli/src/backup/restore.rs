@@ -23,7 +23,7 @@ pub struct Restore {
     /// Partially restored or imported etcd data is discarded.
     #[arg(long, conflicts_with_all = ["file", "replace"])]
     abandon: bool,
-    /// Skip the users in the backup. If the cluster has no users of its own, anyone can then access the restored keys.
+    /// Skip the users in the backup. This cluster's permissions then apply to the restored keys.
     #[arg(long, conflicts_with = "abandon")]
     without_users: bool,
     /// Put all keys into one partition, instead of recreating the backup's partitions.
@@ -149,6 +149,11 @@ impl Restore {
                 "note: the users in the backup were not restored, because {reason}. To replace this cluster's users \
                  with them:\n      maree-db-cli backup users FILE | maree-db-cli auth import -\n"
             ));
+        } else if extras.users > 0 {
+            output::to_stderr(
+                "note: the users' credentials are valid again, but this cluster has its own CA. Unless the nodes have \
+                 certificates\n      from yours, give the clients the output of: maree-db-cli cert ca\n",
+            );
         }
         if format == Format::Json {
             let mut document = summary_json(&input.name, &summary);

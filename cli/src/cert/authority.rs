@@ -1,25 +1,18 @@
-//! A certificate authority (CA) stored in a directory, and the certificates that it issues. Keys use P-256, which
-//! browsers support.
+//! A certificate authority (CA) stored in a directory, and the certificates that it issues.
 
 use super::files;
 use crate::connect::CA_FILE;
 use crate::failure::Failure;
 use mareedb_client::read_pem_file;
-use mareedb_tls::rustls::pki_types::CertificateDer;
+use mareedb_tls::issue::{self, Issued, ORGANIZATION, pem};
 use mareedb_tls::{Identity, Kind, PemFile};
-use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
-};
-use rcgen::{PublicKeyData, SanType};
+use rcgen::{Issuer, KeyPair, PublicKeyData};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use x509_parser::parse_x509_certificate;
 
 const KEY_FILE: &str = "ca.key";
-const ORGANIZATION: &str = "Maree-DB";
-/// How far certificates are backdated to allow for clock skew.
-const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_hours(1);
 const VALIDITY_MAX: Duration = Duration::from_hours(100 * 365 * 24);
 /// Loopback addresses, which let local clients reach a node.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
@@ -33,12 +26,6 @@ pub struct Subject {
 
 fn failed(error: impl std::fmt::Display) -> Failure {
     Failure::Local(format!("cannot create the certificate: {error}"))
-}
-
-/// Generates a P-256 key pair. With the library's default, P-384, the handshakes of a restarted gatewayd delay writes
-/// by 100 ms.
-fn new_key() -> Result<KeyPair, Failure> {
-    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)
 }
 
 fn identity(kind: Kind, cluster: &str, name: &str) -> Result<Identity, Failure> {
@@ -90,23 +77,12 @@ impl Subject {
     }
 }
 
-fn params(
-    addresses: Vec<String>,
-    common_name: &str,
-    cluster: &str,
-    valid_for: Duration,
-) -> Result<CertificateParams, Failure> {
+fn validity(valid_for: Duration) -> Result<Range<SystemTime>, Failure> {
     if valid_for.is_zero() || valid_for > VALIDITY_MAX {
         return Err(Failure::Usage("--valid-for must be between 1s and 36500d".into()));
     }
-    let mut params = CertificateParams::new(addresses).map_err(failed)?;
-    params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
-    params.distinguished_name.push(DnType::OrganizationalUnitName, cluster);
-    params.distinguished_name.push(DnType::CommonName, common_name);
     let now = SystemTime::now();
-    (params.not_before, params.not_after) = ((now - CLOCK_SKEW_ALLOWANCE).into(), (now + valid_for).into());
-    Ok(params)
+    Ok(now..now + valid_for)
 }
 
 /// Creates a CA and returns the paths of its certificate and private key.
@@ -122,20 +98,12 @@ pub fn create(dir: &Path, cluster: &str, valid_for: Duration) -> Result<[PathBuf
     }
     // Two CAs of the same cluster must have different names.
     let name = format!("CA {:08x}", getrandom::u32().map_err(failed)?);
-    let (mut params, key) = (params(Vec::new(), &name, cluster, valid_for)?, new_key()?);
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let certificate = params.self_signed(&key).map_err(failed)?;
+    let subject = issue::Subject { name: &name, cluster, valid: validity(valid_for)? };
+    let Issued { certificate, key } = subject.authority().map_err(failed)?;
     std::fs::create_dir_all(dir).map_err(|error| Failure::file(dir, &error))?;
-    files::write(&paths[1], key.serialize_pem().as_bytes(), 0o600, None)?;
-    files::write(&paths[0], certificate.pem().as_bytes(), 0o644, None)?;
+    files::write(&paths[1], key.as_bytes(), 0o600, None)?;
+    files::write(&paths[0], certificate.as_bytes(), 0o644, None)?;
     Ok(paths)
-}
-
-/// Encodes certificates as PEM.
-pub fn pem<'a>(all: impl IntoIterator<Item = &'a CertificateDer<'static>>) -> String {
-    let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-    all.into_iter().map(|der| pem::encode_config(&pem::Pem::new("CERTIFICATE", der.to_vec()), config)).collect()
 }
 
 /// A CA and its private key.
@@ -183,15 +151,11 @@ impl Authority {
         if self.expires_at <= SystemTime::now() {
             return Err(Failure::Local("the CA has expired: see docs/tls.md for how to replace it".into()));
         }
-        let mut params = params(subject.addresses.clone(), &identity.name, &identity.cluster, valid_for)?;
-        params.not_after = params.not_after.min(self.expires_at.into());
-        params.subject_alt_names.push(SanType::URI(identity.to_string().try_into().map_err(failed)?));
-        (params.is_ca, params.use_authority_key_identifier_extension) = (IsCa::ExplicitNoCa, true);
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        params.extended_key_usages.extend((identity.kind == Kind::Node).then_some(ExtendedKeyUsagePurpose::ServerAuth));
-        let key = new_key()?;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?;
-        Ok(certificate.pem() + &key.serialize_pem() + &self.trusted)
+        let Range { start, end } = validity(valid_for)?;
+        let named =
+            issue::Subject { name: &identity.name, cluster: &identity.cluster, valid: start..end.min(self.expires_at) };
+        let issued = named.issue(subject.addresses.clone(), Some(identity.to_string()), Some(&self.issuer));
+        let Issued { certificate, key } = issued.map_err(failed)?;
+        Ok(certificate + &key + &self.trusted)
     }
 }

@@ -1,7 +1,7 @@
 //! The `cert install` command. It validates a certificate file in the same way as the node, installs it and updates the
 //! configuration.
 
-use super::{authority, files};
+use super::files;
 use crate::connect::CA_FILE;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
@@ -9,7 +9,7 @@ use clap::Args;
 use mareedb_api::time;
 use mareedb_client::read_pem_file;
 use mareedb_config::{Config, TlsMode};
-use mareedb_tls::{Files, NodeTls, PemError, PemFile};
+use mareedb_tls::{Files, NodeCertificate, NodeTls, PemError, PemFile};
 use nix::unistd::{User, geteuid};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -31,8 +31,8 @@ fn node_name(config: &Config) -> String {
     config.with_default_name(config.recorded_name()).node_name()
 }
 
-fn check(pem_file: &PemFile, config: &Config) -> Result<NodeTls, PemError> {
-    NodeTls::new(pem_file, None, &config.cluster.name, &node_name(config), crate::now_ms() / 1_000)
+fn check(pem_file: &PemFile, config: &Config) -> Result<NodeCertificate, PemError> {
+    NodeCertificate::new(pem_file, &config.cluster.name, &node_name(config), crate::now_ms() / 1_000)
 }
 
 /// Validates the certificate files that the configuration refers to.
@@ -44,7 +44,7 @@ pub fn check_installed(config: &Config) -> Result<(), String> {
     for (setting, path) in config.certificate_files() {
         files.insert(setting.into(), std::fs::read(path).map_err(|error| format!("{path}: {error}"))?);
     }
-    let checked = NodeTls::from_files(&files, &config.cluster.name, &node_name(config), crate::now_ms() / 1_000);
+    let checked = NodeTls::from_files(&files, None, &config.cluster.name, &node_name(config), crate::now_ms() / 1_000);
     checked.map(drop).map_err(|error| format!("{} {}", config.certificate_path(error.setting), error.reason))
 }
 
@@ -69,19 +69,6 @@ fn edited(text: &str, settings: &[(&str, &str, &str)]) -> Option<String> {
     Some(if text.contains("\r\n") { new.replace('\n', "\r\n") } else { new })
 }
 
-/// Loads the configuration. It may already name the etcd port's certificates, which are valid only once TLS is enabled.
-fn load(settings: &Path) -> Result<Config, Failure> {
-    mareedb_config::load(settings).or_else(|problems| {
-        let is_about_etcd = problems.problems.iter().all(|problem| problem.key.starts_with("etcd."));
-        let text = std::fs::read_to_string(settings).ok().filter(|_| is_about_etcd);
-        let with_tls = text.and_then(|text| edited(&text, &[("tls", "mode", "permissive")]));
-        let config = with_tls.and_then(|text| mareedb_config::parse(&text, &problems.file).ok());
-        let mut config = config.ok_or_else(|| Failure::Usage(problems.to_string()))?;
-        config.tls.mode = TlsMode::Off;
-        Ok(config)
-    })
-}
-
 impl Install {
     /// Checks that the new certificate was issued by a CA that this node already trusts. The other nodes are assumed to
     /// trust the same CAs.
@@ -103,7 +90,7 @@ impl Install {
     }
 
     pub fn run(self, settings: &Path, format: Format) -> Result<Exit, Failure> {
-        let before = load(settings)?;
+        let before = mareedb_config::load(settings).map_err(|problems| Failure::Usage(problems.to_string()))?;
         if before.tls.key_file.is_some() || before.tls.ca_file.is_some() {
             return Err(Failure::Local(
                 "this node reads its key or its CAs from separate files; nothing was changed\n       Replace those \
@@ -127,7 +114,7 @@ impl Install {
             Failure::Local(format!("{} {reason}; nothing was changed", self.file.display()))
         };
         let until_ms =
-            check(&pem_file, &config).map_err(|reason| invalid(&reason))?.expires_unix_s.saturating_mul(1_000);
+            check(&pem_file, &config).map_err(|reason| invalid(&reason))?.expires_unix_s().saturating_mul(1_000);
         if until_ms < crate::now_ms() {
             return Err(invalid(&"contains an expired certificate: renew it with maree-db-cli cert renew"));
         }
@@ -170,7 +157,7 @@ impl Install {
         let is_known = |ca| [&pem_file].into_iter().chain(&installed).any(|it| it.authorities.contains(ca));
         let others = read_pem_file(&ca_file).map(|(it, _)| it.authorities).unwrap_or_default();
         if others.iter().all(is_known) {
-            files::write(&ca_file, authority::pem(&pem_file.authorities).as_bytes(), 0o644, None)
+            files::write(&ca_file, mareedb_tls::issue::pem(&pem_file.authorities).as_bytes(), 0o644, None)
                 .map_err(incomplete)?;
         } else {
             output::to_stderr(&format!("note: {} contains other CAs and was left unchanged\n", ca_file.display()));
@@ -232,17 +219,5 @@ mod tests {
             edited("[log]\nlevel = 'info'", &required).unwrap(),
             "[log]\nlevel = 'info'\n\n[tls]\nmode = \"required\"\n"
         );
-    }
-
-    #[test]
-    fn the_etcd_ports_certificates_may_be_configured_before_tls_is_enabled() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let mode = |text: &str| {
-            std::fs::write(file.path(), text).unwrap();
-            load(file.path()).ok().map(|config| config.tls.mode)
-        };
-        assert_eq!(mode("[etcd]\nenabled = true\ncert_file = \"/etc/etcd.crt\"\n"), Some(TlsMode::Off));
-        assert_eq!(mode("[etcd]\nenabled = true\ncert_file = \"etcd.crt\"\n"), None);
-        assert_eq!(mode("[tls]\nmode = \"unknown\"\n"), None);
     }
 }

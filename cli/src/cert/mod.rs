@@ -5,6 +5,7 @@ mod files;
 mod install;
 mod show;
 
+pub use files::write as write_file;
 pub use install::check_installed;
 
 use crate::failure::{Exit, Failure};
@@ -32,7 +33,15 @@ pub struct Signer {
 /// Subcommands of `cert`.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Create a CA: the public ca.pem, and the private ca.key, which must be kept off the nodes.
+    /// Print the CAs that a client needs to verify the nodes, for example with curl --cacert.
+    Ca,
+    /// Start to replace the cluster's CA. Give clients the new output of `cert ca`, and then run this with --finish.
+    Rotate {
+        /// Make the nodes use the new CA, and drop the old one.
+        #[arg(long)]
+        finish: bool,
+    },
+    /// Create your own CA: the public ca.pem, and the private ca.key, which must be kept off the nodes.
     Init {
         /// Directory to write the files to.
         #[arg(long, default_value = ".")]
@@ -182,6 +191,24 @@ impl Command {
         format: Format,
     ) -> Result<Exit, Failure> {
         match self {
+            Command::Ca => {
+                let authorities = crate::auth::with_authorities(&connect()?).await?.authorities;
+                match format {
+                    Format::Json => output::json(&serde_json::json!({"ca_pem": authorities})),
+                    Format::Table => output::bytes(authorities.as_bytes()),
+                }
+            }
+            Command::Rotate { finish } => {
+                let change = v1::AuthChange { rotate_authority: Some(!finish), ..v1::AuthChange::default() };
+                let confirmation = match finish {
+                    true => "The nodes now use the new CA.",
+                    false => {
+                        "Added a new CA. Give all clients the output of maree-db-cli cert ca, then run: \
+                              maree-db-cli cert rotate --finish"
+                    }
+                };
+                crate::auth::change(&connect()?, change, confirmation, format).await
+            }
             Command::Init { dir, cluster, valid_for } => {
                 let [certificate, key] = authority::create(&dir, &cluster, valid_for)?;
                 let next = format!(

@@ -2,7 +2,6 @@
 
 use super::finding::{Finding, Severity};
 use super::machine::Machine;
-use mareedb_config::TlsMode;
 use std::io::ErrorKind;
 
 pub fn findings(machine: &Machine) -> Vec<Finding> {
@@ -10,7 +9,7 @@ pub fn findings(machine: &Machine) -> Vec<Finding> {
         let is_denied =
             |path: &&String| std::fs::File::open(path).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied);
         let denied = machine.config.certificate_files().map(|(_, path)| path).find(is_denied);
-        if let Some(path) = denied.filter(|_| machine.config.tls.mode != TlsMode::Off) {
+        if let Some(path) = denied {
             let message = format!("you have no permission to read {path}");
             return vec![Finding::new(
                 "certificate",
@@ -21,7 +20,7 @@ pub fn findings(machine: &Machine) -> Vec<Finding> {
             )];
         }
         // An unusable certificate file prevents the node from starting.
-        let checked = (machine.config.tls.mode != TlsMode::Off).then(|| crate::cert::check_installed(&machine.config));
+        let checked = crate::cert::check_installed(&machine.config);
         let unusable = |reason| {
             Finding::new(
                 "certificate",
@@ -31,20 +30,9 @@ pub fn findings(machine: &Machine) -> Vec<Finding> {
                 "Run as root: maree-db-cli cert install FILE",
             )
         };
-        return checked.and_then(Result::err).map(unusable).into_iter().collect();
+        return checked.err().map(unusable).into_iter().collect();
     };
     let mut findings = Vec::new();
-    // SEC-12
-    if reported.is_open {
-        let message = "anyone who can reach this node's ports can read and write all keys";
-        findings.push(Finding::new(
-            "users",
-            Severity::Note,
-            message,
-            "",
-            "To require authentication, see docs/users.md",
-        ));
-    }
     if !reported.sandbox_gap.is_empty() {
         findings.push(Finding::new("sandbox", Severity::Note, &*reported.sandbox_gap, "", "See docs/sandbox.md"));
     }

@@ -65,6 +65,9 @@ pub struct Import {
     /// Accept an etcd database that has no checksum, such as the file member/snap/db of a stopped etcd.
     #[arg(long, requires = "space", conflicts_with = "etcd")]
     skip_hash_check: bool,
+    /// Import an etcd that requires credentials, although this cluster does not.
+    #[arg(long)]
+    allow_open: bool,
     /// Validate the entire input and check that it fits, without writing anything.
     #[arg(long)]
     dry_run: bool,
@@ -315,7 +318,7 @@ impl Import {
                 );
             }
             if source.is_protected() {
-                etcd::warn_if_open(connection).await;
+                etcd::require_closed(connection, self.allow_open).await?;
             }
             etcd::copy(&source, &self.prefix.as_ref().map(bytes_of).unwrap_or_default(), &mut file).await?;
             return Ok(Input { file, name: url.into() });
@@ -355,7 +358,7 @@ impl Import {
     }
 
     fn load_options(&self) -> etcd::load::Options {
-        etcd::load::Options { is_dry_run: self.dry_run, replace: self.replace }
+        etcd::load::Options { is_dry_run: self.dry_run, allows_open: self.allow_open, replace: self.replace }
     }
 
     pub async fn run(
@@ -380,6 +383,9 @@ impl Import {
                 && let Some(exit) = Box::pin(etcd::settle_earlier(&source, &connection, format)).await?
             {
                 return Ok(exit);
+            }
+            if source.is_protected() {
+                etcd::require_closed(&connection, self.allow_open).await?;
             }
             let load = etcd::load::Load::prepare(connection, self.load_options(), format).await?;
             return match self.follow.follow {

@@ -2,16 +2,21 @@
 
 use super::{Action, Bootstrap, IDENTITY, Identity, Pending};
 use bytes::Bytes;
-use ed25519_dalek::SigningKey;
-use mareedb_ipc::wire::stable::command::LEVEL;
+use ed25519_dalek::{Signer, SigningKey};
+use mareedb_ipc::wire::keyring::LinkKey;
+use mareedb_ipc::wire::stable::command::{KEYS_LEVEL, LEVEL};
+use mareedb_ipc::wire::stable::hello::link_key_statement;
 use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::{RandomId, WireError, decode, decode_first, encode};
 use mareedb_ipc::world::min_level;
+use mareedb_trust::hash::sha256;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// Name of the record with the node's [`NodeKey`]. Since release 0.2.
 pub const KEY: &str = "key";
+/// Name of the record with the [`Roster`](crate::members::Roster). Since release 0.5.
+pub const ROSTER: &str = "roster";
 
 /// The stored key of this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +37,18 @@ impl NodeKey {
 
     pub(super) fn signing_key(&self) -> Arc<SigningKey> {
         Arc::new(SigningKey::from_bytes(&self.secret))
+    }
+
+    /// Derives the key for gatewayd. It is the same in every run, so that a restart of consensusd closes no connection.
+    pub fn link_key(&self) -> LinkKey {
+        let (own, secret) = (self.signing_key(), sha256(&[b"mareedb link secret\n", &self.secret]));
+        let statement = link_key_statement(SigningKey::from_bytes(&secret).verifying_key().as_bytes());
+        LinkKey { secret, node_key: own.verifying_key().to_bytes(), signature: own.sign(&statement).to_bytes().into() }
+    }
+
+    /// Whether a release that is secure by default has created the data directory.
+    pub fn is_secure_by_default(&self) -> bool {
+        self.first_level >= KEYS_LEVEL
     }
 }
 
@@ -67,6 +84,21 @@ impl Bootstrap {
     pub fn signing_key(&self) -> Option<Arc<SigningKey>> {
         let is_durable = !self.pending.contains_key(KEY);
         is_durable.then(|| self.signing_key.clone())
+    }
+
+    /// Returns the key with which gatewayd proves this node's identity.
+    pub fn link_key(&self) -> LinkKey {
+        self.link_key.clone()
+    }
+
+    /// Whether a release that is secure by default has created the data directory.
+    pub fn is_secure_by_default(&self) -> bool {
+        self.key.is_secure_by_default()
+    }
+
+    /// Whether this node has formed its cluster, and only with nodes that have proved their keys.
+    pub fn was_formed_with_keys(&self) -> bool {
+        self.is_initial_member() && self.is_secure_by_default()
     }
 
     /// Returns the format level that is durably recorded in the data directory.

@@ -15,7 +15,7 @@ mod mode;
 mod records;
 pub mod recovery;
 
-pub use key::{KEY, NodeKey, decode_identity, encode_identity};
+pub use key::{KEY, NodeKey, ROSTER, decode_identity, encode_identity};
 pub use mode::{BFT_MODE, modes_differ};
 pub use records::{
     ACCEPTED, IDENTITY, Identity, MEMBERS, PARTITIONS, RECOVERED_WITHOUT, REJECTED, REMOVED, permanent_name,
@@ -26,6 +26,7 @@ use crate::members::{InitialCluster, Member, Metadata, NodeInfo, incarnation_of}
 use crate::rpc::peers::PEERS_MAX;
 use discovery::Discovery;
 use mareedb_config::Config;
+use mareedb_ipc::wire::keyring::LinkKey;
 use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::hello::Reason;
 use mareedb_ipc::wire::stable::log::NodeRecord;
@@ -103,6 +104,7 @@ pub struct Bootstrap {
     key: NodeKey,
     /// The signing key derived from `key`.
     signing_key: std::sync::Arc<ed25519_dalek::SigningKey>,
+    link_key: LinkKey,
     recovery: Option<Recovery>,
     /// The cluster metadata, once this node has read it.
     metadata: Option<Metadata>,
@@ -236,11 +238,14 @@ impl Bootstrap {
         if accepted.as_ref().is_some_and(empty) {
             return Err(damaged(ACCEPTED));
         }
-        let key = key.unwrap_or_else(|| NodeKey::generate(if is_new { LEVEL } else { 0 }, &mut random_id));
+        let mut key = key.unwrap_or_else(|| NodeKey::generate(if is_new { LEVEL } else { 0 }, &mut random_id));
         let is_bft = config.cluster.bft_mode;
         let is_settled = accepted.is_some() || identity.formed.is_some();
         let mode_record = mode::check(records, is_bft, is_settled)?;
-        if is_bft && !is_settled {
+        let mut has_new_key = record(KEY).is_none();
+        if !is_settled {
+            // A directory that an earlier release has only created is as good as new.
+            has_new_key |= std::mem::replace(&mut key.first_level, LEVEL) != LEVEL;
             let own = incarnation_of(key.signing_key().verifying_key().as_bytes());
             unwritten |= std::mem::replace(&mut identity.incarnation, own) != own;
         }
@@ -263,6 +268,7 @@ impl Bootstrap {
             identity,
             level,
             signing_key: key.signing_key(),
+            link_key: key.link_key(),
             key,
             recovery,
             metadata: None,
@@ -277,7 +283,7 @@ impl Bootstrap {
             pending: BTreeMap::new(),
             random_id,
         };
-        if record(KEY).is_none() {
+        if has_new_key {
             bootstrap.pending.insert(KEY.into(), Pending::Unwritten);
         }
         if unwritten {
@@ -484,6 +490,14 @@ impl Bootstrap {
             return Vec::new();
         }
         match message {
+            // FORM-7: any node can connect, so it must speak only for itself and cannot choose this node's cluster.
+            Message::Hello { info, .. } if info.incarnation != incarnation => Vec::new(),
+            Message::Propose(_) | Message::Join { .. } if self.may_accept() && !self.was_sought(incarnation) => {
+                if matches!(message, Message::Join { .. }) && !self.reaches_listed_node() {
+                    self.set_rejection(listed::inviter_not_listed(addr), now);
+                }
+                Vec::new()
+            }
             Message::Hello { info, met, peers, cluster, min_members } => {
                 self.hello_received(LastHello { info, met, peers, cluster, min_members, at: now, previous: None }, now)
             }

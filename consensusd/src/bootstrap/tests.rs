@@ -86,7 +86,9 @@ fn emptying_the_data_directories_is_advised_only_if_a_member_is_silent() {
         bootstrap.connected(&info.addr, info.incarnation, None);
         bootstrap.message(&info.addr, info.incarnation, hello, 0);
     }
-    bootstrap.accept(formed(), None);
+    let mut proposal = formed();
+    proposal.members[0].info = bootstrap.info().clone();
+    bootstrap.accept(proposal, None);
     for (now, is_advised) in [(100, false), (SILENCE_MS + 1, true)] {
         bootstrap.tick(now);
         let message = bootstrap.forming().unwrap().message;

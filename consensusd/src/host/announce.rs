@@ -19,6 +19,7 @@ use crate::rpc::frame::{Frame, LeaderReport};
 use mareedb_ipc::HistogramSnapshot;
 use mareedb_ipc::wire::bft::{ValidatorVotes, Votes};
 use mareedb_ipc::wire::gateway::{FromConsensus, Target};
+use mareedb_ipc::wire::keyring::Keyring;
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::stable::members::Obstacles;
 use mareedb_ipc::wire::view::ClusterView;
@@ -46,7 +47,7 @@ pub(super) struct Announcer {
     sent_view: Option<ClusterView>,
     /// The leadership of each group when the view was last built.
     leadership: Vec<GroupLeadership>,
-    sent_targets: Option<(NodeIdentity, Vec<Target>, Vec<RandomId>)>,
+    sent_targets: Option<(NodeIdentity, Vec<Target>, Vec<RandomId>, Keyring)>,
     /// Repeats an unchanged view.
     resend: Timer,
     /// Defers the next check for leadership changes.
@@ -135,7 +136,7 @@ impl Announcer {
         let targets: Vec<Target> = targets.map(target).collect();
         let predecessors = cluster.metadata().into_iter().flat_map(|metadata| metadata.predecessors.iter().copied());
         let own = cluster.bootstrap().and_then(Bootstrap::recovered_from);
-        let current = (cluster.identity(), targets, predecessors.chain(own).collect::<Vec<_>>());
+        let current = (cluster.identity(), targets, predecessors.chain(own).collect::<Vec<_>>(), cluster.keyring());
         if self.sent_targets.as_ref() != Some(&current) {
             if cluster.formed().is_some() {
                 let all = current.1.iter().map(|target| target.addr.clone()).collect();
@@ -146,6 +147,7 @@ impl Announcer {
                 me: Box::new(current.0.clone()),
                 targets: current.1.clone(),
                 recovered_from: current.2.clone(),
+                keyring: Box::new(current.3.clone()),
             });
             self.sent_targets = Some(current);
         }
@@ -178,8 +180,8 @@ pub(super) fn ping(io: &Io, cluster: &mut Cluster, health: &Health, groups: Opti
     let progress = Some(health.progress.report());
     let report = cluster.report().map(|report| Frame::Report(NodeReport { progress, ..report }.encode()));
     for addr in cluster.member_addrs() {
-        if let Some(report) = &report {
-            io.rpc.send(&addr, report);
+        for frame in cluster.endorsements_for(&addr).iter().chain(&report) {
+            io.rpc.send(&addr, frame);
         }
         io.rpc.send(&addr, &ping);
         io.rpc.send(&addr, &limits);
@@ -263,7 +265,7 @@ pub(super) fn build_view(
     view.ready &= !health.progress.is_cut_off() || view.groups.iter().all(|group| group.leader.is_some());
     cluster.record_leader(&view, now);
     match mode {
-        Mode::Raft(raft) => raft.complete_view(&mut view, now),
+        Mode::Raft(raft) => raft.complete_view(cluster, &mut view, now),
         Mode::Bft(bft) => bft.complete_view(tamperlock, &mut view),
     }
     if isolation_reason.is_some() {

@@ -82,8 +82,8 @@ impl Io {
         self.config.tls.mode == TlsMode::Required
     }
 
-    /// Whether gatewayd may require node certificates. In permissive mode, it does so once the cluster has users.
-    pub(super) fn has_tls(&self) -> bool {
+    /// Whether this node has a certificate from the operator's CA.
+    pub(super) fn has_certificate(&self) -> bool {
         self.config.tls.mode != TlsMode::Off
     }
 

@@ -2,7 +2,6 @@
 
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, RandomId, ReplicaId};
-use mareedb_trust::hash::sha256;
 use serde::{Deserialize, Serialize};
 
 /// Name, incarnation and addresses of a node.
@@ -53,9 +52,4 @@ impl InitialCluster {
     pub fn member(&self, incarnation: RandomId) -> Option<&Member> {
         self.members.iter().find(|member| member.info.incarnation == incarnation)
     }
-}
-
-/// Returns the incarnation used in BFT mode. It is derived from the public key, so a dialled node vouches for its key.
-pub fn incarnation_of(public_key: &[u8; 32]) -> RandomId {
-    RandomId(u128::from_be_bytes(*sha256(&[public_key]).first_chunk().expect("a SHA-256 digest has 32 bytes")))
 }

@@ -10,13 +10,16 @@ mod initial;
 pub mod plan;
 pub mod records;
 pub mod requests;
+mod roster;
 pub mod steps;
 pub mod testing;
 pub mod voters;
 
-pub use initial::{InitialCluster, Member, NodeInfo, incarnation_of};
+pub use initial::{InitialCluster, Member, NodeInfo};
+pub use mareedb_ipc::wire::stable::hello::incarnation_of;
 pub use records::partition::{PartitionRecord, ReplicaAssignment, Role};
 pub use records::{ClusterRecord, EtcdRecord, MemberRecord, Metadata, NodeState};
+pub use roster::{Endorsement, Roster};
 
 use crate::messages::node_report::NodeReport;
 use mareedb_ipc::wire::NodeId;

@@ -38,14 +38,14 @@ impl PeerRpc {
         to: impl Iterator<Item = (NodeId, String)>,
         frame: &Frame,
     ) -> Result<(), RpcError> {
-        let frame = Bytes::from(encode(frame));
+        let (is_public, frame) = (frame.is_public(), Bytes::from(encode(frame)));
         let hash = sha256(&[&frame]);
         let mut is_first = true;
         for (node, addr) in to.filter(|(_, addr)| !self.is_excluded(addr)) {
             let Some(mac) = self.link_keys.lock().as_ref().and_then(|keys| keys.mac(node, &hash)) else {
                 continue;
             };
-            let message = envelope(&addr, &Frame::Authenticated { mac, frame: frame.clone() });
+            let message = envelope(&addr, is_public, &Frame::Authenticated { mac, frame: frame.clone() });
             let outbox = self.outbox(if channel == PeerChannel::Bulk { self.bulk_channel(&addr) } else { channel });
             if std::mem::take(&mut is_first) {
                 outbox.try_push_encoded(message)?;

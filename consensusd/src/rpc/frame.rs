@@ -6,6 +6,7 @@ use super::clock_offsets::ClockEcho;
 use crate::bft_types::attest;
 use crate::bft_types::genesis::SignedGenesisMessage;
 use crate::bft_types::messages::Message;
+use crate::members::Endorsement;
 use crate::messages::raft::{
     AppendRequest, AppendResponse, AppendResult, Membership, TransferError, VoteRequest, VoteResponse,
 };
@@ -96,6 +97,25 @@ pub enum Frame {
         /// The transaction.
         id: TxnId,
     },
+    /// The endorsements of all added nodes, sent with each ping to a member that may not know the sender. Added in format
+    /// level 6.
+    Endorsements(Vec<Endorsement>),
+}
+
+impl Frame {
+    /// Returns whether the frame reveals no data. gatewayd sends all others only to members (SEC-21).
+    pub fn is_public(&self) -> bool {
+        !matches!(
+            self,
+            Frame::Request { .. }
+                | Frame::Response { .. }
+                | Frame::Chain(_)
+                | Frame::Authenticated { .. }
+                | Frame::Bft(_)
+                | Frame::PartitionReports(_)
+                | Frame::KeepHold { .. }
+        ) || matches!(self, Frame::Response { response: Response::Rejected(_), .. } | Frame::Bft(Message::Removed))
+    }
 }
 
 /// A report that the meta group's leader sends to all other nodes, so that each of them can display replication lag.

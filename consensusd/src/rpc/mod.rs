@@ -157,9 +157,10 @@ impl From<PushError> for RpcError {
 }
 
 /// Wraps a frame in a message for gatewayd.
-fn envelope(addr: &str, frame: &Frame) -> Encoded {
+fn envelope(addr: &str, is_public: bool, frame: &Frame) -> Encoded {
     let message = PeerOut::Frame {
         addr: addr.to_owned(),
+        is_public,
         // This last field is filled in below, so that entries are copied directly into the ring.
         frame: Bytes::new(),
     };
@@ -227,7 +228,7 @@ impl PeerRpc {
         {
             return self.push_authenticated(channel, [(node, addr.to_owned())].into_iter(), frame);
         }
-        Ok(self.outbox(channel).try_push_encoded(envelope(addr, frame))?)
+        Ok(self.outbox(channel).try_push_encoded(envelope(addr, frame.is_public(), frame))?)
     }
 
     /// Sends a request and waits for the response.

@@ -68,7 +68,9 @@ impl Peers {
         // A restarted node counts as online only once it sends frames as a member, because it may be rejected or be a
         // different node.
         let before = peer.hello.as_ref();
-        let has_restarted = before.is_some_and(|before| before.start != hello.start);
+        let has_restarted = before.is_some_and(|before| {
+            (before.start, before.identity.incarnation) != (hello.start, hello.identity.incarnation)
+        });
         peer.has_exited |= has_restarted;
         if has_restarted {
             // The node may now be running a different release.
@@ -175,6 +177,11 @@ impl Peers {
         let peer = self.by_addr.get(addr).filter(|peer| peer.up);
         let hello = peer.and_then(|peer| peer.hello.as_ref());
         hello.is_some_and(|hello| hello.identity.incarnation != incarnation)
+    }
+    /// SEC-21: returns whether a sender is the node that responds at `addr`. Anyone can claim that node's address and run.
+    pub fn responds_at(&self, addr: &str, sender: &PeerHello) -> bool {
+        planted!(ReportsUnverified => return self.is_run(addr, sender.start));
+        self.is_run(addr, sender.start) && self.is_connected_to(addr, sender.identity.incarnation)
     }
     /// Returns whether `start` is the run id of the node that last responded at `addr`.
     pub fn is_run(&self, addr: &str, start: RandomId) -> bool {

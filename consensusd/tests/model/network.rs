@@ -335,7 +335,7 @@ fn next_sent(port: &mut Port, from: usize, channel: PeerChannel, shared: &Shared
         let endpoint = port.endpoint(channel);
         let (message, end) = endpoint.1.try_recv::<PeerOut>().expect("the ring should be intact")?;
         endpoint.1.release(end);
-        let PeerOut::Frame { addr, frame } = &message;
+        let PeerOut::Frame { addr, frame, .. } = &message;
         let frame = decode::<Frame>(frame);
         if let (Some(delay), Ok(frame)) = (&delay, &frame)
             && (delay.filter)(addr, frame)
@@ -350,7 +350,7 @@ fn next_sent(port: &mut Port, from: usize, channel: PeerChannel, shared: &Shared
 fn forward(ports: &mut [Port], from: usize, channel: PeerChannel, cut: &BTreeSet<(usize, usize)>, shared: &Shared) {
     loop {
         let port = &mut ports[from];
-        let Some(PeerOut::Frame { addr, frame }) = next_sent(port, from, channel, shared) else {
+        let Some(PeerOut::Frame { addr, frame, .. }) = next_sent(port, from, channel, shared) else {
             return;
         };
         let me = port.me.clone();

@@ -1,4 +1,4 @@
-//! Tracks the clients that still connect without credentials between `auth on` and `auth close`.
+//! Tracks the clients that still connect without credentials while the cluster is open.
 
 use mareedb_api::v1;
 use mareedb_ipc::world::wall_ms;

@@ -11,6 +11,7 @@ use mareedb_config::Config;
 use mareedb_ipc::wire::stable::command::{OpResult, TxnResult};
 use mareedb_ipc::wire::stable::etcd::{EtcdResult, Rejection, Selected, StepResult};
 use mareedb_ipc::world::wall_ms;
+use mareedb_planted::planted;
 use nix::fcntl::{FcntlArg, fcntl};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -267,8 +268,20 @@ impl Audit {
     }
 
     fn write(&self, line: &Line, repeats: Option<u64>) {
+        let mut line = line.clone();
+        // SEC-23: only `audit.file` and `audit.prefixes` put keys on record. Descriptions have them in quotes.
+        let hides_keys = self.pipe.get().is_none() && matches!(line.event, Event::Act | Event::Refused);
+        planted!(KeysLogged => let hides_keys = false);
+        if hides_keys {
+            line.call.truncate(line.call.find('?').unwrap_or(usize::MAX));
+            if let Some((first, last)) =
+                line.what.find('\'').map(|at| (at, line.what.rfind('\'').filter(|it| *it > at)))
+            {
+                line.what.replace_range(first..last.map_or(line.what.len(), |last| last + 1), "'...'");
+            }
+        }
         let parts = split(&line.what);
-        let (count, mut line) = (parts.len(), line.clone());
+        let count = parts.len();
         let _writing = self.writing.lock();
         let time = mareedb_api::time::show(wall_ms());
         for (number, description) in (1..).zip(parts) {

@@ -5,11 +5,12 @@ use super::Policy;
 use super::login::LoginToken;
 use super::password::Password;
 use crate::text::hex;
-use crate::tls::{PlaintextConnection, PlaintextKind, PlaintextStats};
+use crate::tls::{PlaintextConnection, PlaintextKind, PlaintextStats, Proven};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
+use mareedb_ipc::wire::stable::hello::PublicKey;
 use mareedb_ipc::world::wall_ms;
 use mareedb_tls::Certificate;
 use mareedb_trust::hash::sha256;
@@ -20,6 +21,8 @@ use std::sync::{Arc, LazyLock, OnceLock};
 
 /// The prefix of every token, which lets secret scanners detect leaked tokens.
 pub(crate) const TOKEN_PREFIX: &str = "maree_";
+/// The length of a token's id. That of a client certificate is the start of its fingerprint.
+pub(crate) const TOKEN_ID_DIGITS: usize = 12;
 
 /// The transport over which a client is connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,12 +31,23 @@ pub enum Transport {
     Plain,
     /// TLS.
     Tls,
-    /// TLS with the certificate of a node of this cluster.
+    /// TLS with the key or the certificate of a node, which need not be a member.
     Node,
     /// The local admin socket, `admin.sock`.
     Socket,
     /// No connection: this node issued the request itself, for example to expire leases.
     Internal,
+}
+
+/// How close to the node a caller is. This decides what it may do without credentials.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Locality {
+    /// Another machine, a service on this one, or anyone behind a proxy.
+    Remote,
+    /// A login user of this machine.
+    Login,
+    /// Root or the node's user, who can read the data files anyway.
+    Owner,
 }
 
 /// The properties of a client connection.
@@ -44,7 +58,10 @@ pub struct Client {
     pub(crate) is_local: bool,
     /// The verified client certificate.
     pub(crate) certificate: Option<Certificate>,
-    /// The user id of the process connected to the admin socket.
+    /// The key that a node has proved.
+    pub(crate) node_key: Option<PublicKey>,
+    pub(crate) locality: Locality,
+    /// The user of this machine who has connected.
     pub(crate) uid: Option<u32>,
     pub(crate) plain: OnceLock<PlaintextConnection>,
 }
@@ -52,7 +69,17 @@ pub struct Client {
 impl Client {
     /// Creates a local client without an address.
     pub fn local(transport: Transport) -> Client {
-        Client { transport, address: None, is_local: true, certificate: None, uid: None, plain: OnceLock::new() }
+        Client { is_local: true, locality: Locality::Owner, ..Client::remote(transport) }
+    }
+
+    /// Creates a client on another machine, without an address.
+    pub fn remote(transport: Transport) -> Client {
+        let (address, certificate, node_key, uid, plain) = Default::default();
+        Client { transport, address, is_local: false, certificate, node_key, locality: Locality::Remote, uid, plain }
+    }
+
+    pub(crate) fn proven(&self) -> Proven {
+        Proven { certificate: self.certificate.clone(), key: self.node_key }
     }
 
     /// Whether credentials can be sent over the connection without exposing them to the network.
@@ -179,12 +206,14 @@ pub struct Caller {
     pub(crate) audit_context: Option<Arc<AuditContext>>,
     /// Whether the request belongs to the etcd API, which may have its own accounts.
     pub(crate) is_on_etcd_port: bool,
+    /// That of the connection, unless the request shows that it was relayed.
+    pub(crate) locality: Locality,
 }
 
 impl Caller {
     /// Creates the caller of a request on the given connection.
     pub fn new(client: Arc<Client>, credential: Option<Arc<Credential>>) -> Caller {
-        Caller { client, credential, audit_context: None, is_on_etcd_port: false }
+        Caller { locality: client.locality, client, credential, audit_context: None, is_on_etcd_port: false }
     }
 
     /// Marks the request as one of the etcd API.
@@ -207,6 +236,11 @@ impl Caller {
         }
     }
 
+    /// Whether the request has neither a header nor a certificate that may name a user.
+    pub(crate) fn is_unnamed(&self) -> bool {
+        self.credential.is_none() && self.client.certificate.is_none()
+    }
+
     /// Whether the request has a credential other than a password, which a browser may have added by itself.
     pub(crate) fn has_token(&self) -> bool {
         self.credential.as_deref().is_some_and(|it| !matches!(it.0, Secret::Password(_)))
@@ -224,7 +258,7 @@ impl Caller {
     /// Describes the credentials that the caller presented, without the secret.
     pub(crate) fn describe_credentials(&self) -> String {
         match (self.client.uid, self.credential.as_deref(), &self.client.certificate) {
-            (Some(uid), ..) => format!("socket, uid {uid}"),
+            (Some(uid), ..) if self.client.transport == Transport::Socket => format!("socket, uid {uid}"),
             (_, Some(Credential(Secret::Token { id, .. })), _) if super::change::is_token_id(id) => {
                 format!("token {id}")
             }
@@ -234,6 +268,7 @@ impl Caller {
             (_, None, Some(certificate)) => {
                 format!("certificate {}", certificate.fingerprint)
             }
+            (Some(uid), None, None) if self.locality != Locality::Remote => format!("local, uid {uid}"),
             (_, None, None) => "nothing".into(),
         }
     }
@@ -247,6 +282,9 @@ impl Caller {
         audit_context.action.get_or_init(|| action.to_string());
         match (audit_context.user.get().filter(|user| !user.is_empty()), self.client.address) {
             (_, None) => self.describe_credentials(),
+            (None, Some(address)) if self.locality != Locality::Remote => {
+                format!("{} from {address}", self.describe_credentials())
+            }
             (None, Some(address)) => format!("anonymous from {address}"),
             (Some(user), Some(address)) => format!("{user} ({}) from {address}", self.describe_credentials()),
         }

@@ -12,6 +12,8 @@ use std::collections::BTreeSet;
 
 /// Maximum size of the policy, enough for about 1,500 users with passwords. Every cluster view includes the policy.
 pub(super) const POLICY_BYTES_MAX: usize = 256 << 10;
+/// The name under which the permissions of a machine's login users are changed, unless a user has it.
+const LOCAL: &str = "local";
 const PREFIX_BYTES_MAX: usize = 1024;
 /// Maximum size of a change's audit record, which is written in the same transaction as the policy.
 const RECORD_BYTES_MAX: usize = 192 << 10;
@@ -31,7 +33,7 @@ fn is_hex(text: &str, digits: usize) -> bool {
 }
 
 pub(super) fn is_token_id(text: &str) -> bool {
-    is_hex(text, 12)
+    is_hex(text, super::caller::TOKEN_ID_DIGITS)
 }
 
 fn not_found(kind: &str, name: &str) -> ApiError {
@@ -105,6 +107,13 @@ fn user<'a>(policy: &'a mut v1::Policy, name: &str) -> Result<&'a mut v1::User, 
 }
 
 fn change_user(policy: &mut v1::Policy, change: &v1::UserChange, secrets: &Secrets) -> Result<String, ApiError> {
+    if let (None, false) = (&secrets.password_hash, policy.users.iter().any(|user| user.name == change.name))
+        && change.name == LOCAL
+        && policy.local.is_some()
+    {
+        let permissions = edit_permissions(&mut policy.local, change.grant.as_ref(), change.revoke.as_ref())?;
+        return Ok(format!("the local users{permissions}"));
+    }
     let user = user(policy, &change.name)?;
     // ETCD-10: a new hash of the same password would end the user's logins.
     let is_unchanged = secrets.matching_hash.as_ref() == Some(&user.password_hash);
@@ -129,7 +138,7 @@ fn remove<T>(all: &mut Vec<T>, is_match: impl Fn(&T) -> bool) -> bool {
 
 fn remove_role(policy: &mut v1::Policy, name: &str) -> Result<String, ApiError> {
     let users = policy.users.iter().map(|user| (user.name.as_str(), &user.rights));
-    let mut holders = users.chain([("anonymous", &policy.anonymous)]);
+    let mut holders = users.chain([("anonymous", &policy.anonymous), (LOCAL, &policy.local)]);
     if let Some((user, _)) =
         holders.find(|(_, permissions)| permissions.as_ref().is_some_and(|it| it.roles.iter().any(|role| role == name)))
     {
@@ -153,7 +162,8 @@ fn describe_import(before: &v1::Policy, after: &v1::Policy) -> String {
     let roles = after.roles.iter().filter(|role| !before.roles.contains(role));
     let roles = roles.map(|role| (format!("the role {}", role.name), &role.rights));
     let anonymous = (after.anonymous != before.anonymous).then(|| ("anonymous".to_owned(), &after.anonymous));
-    let changed = users.chain(roles).chain(anonymous);
+    let local = (after.local != before.local).then(|| (LOCAL.to_owned(), &after.local));
+    let changed = users.chain(roles).chain(anonymous).chain(local);
     let mut details: Vec<String> = changed
         .map(|(name, permissions)| format!("; {name} has {}", format_permissions(permissions.as_ref())))
         .collect();
@@ -173,7 +183,7 @@ fn describe_import(before: &v1::Policy, after: &v1::Policy) -> String {
 fn apply_fields(policy: &mut v1::Policy, change: &v1::AuthChange, secrets: &Secrets) -> Result<Vec<String>, ApiError> {
     let mut descriptions = Vec::new();
     if let Some(new) = &change.add_user {
-        if user(policy, &new.name).is_ok() {
+        if user(policy, &new.name).is_ok() || (new.name == LOCAL && policy.local.is_some()) {
             return Err(already_exists("user", &new.name));
         }
         policy.users.push(v1::User { name: new.name.clone(), ..v1::User::default() });
@@ -213,15 +223,25 @@ fn apply_fields(policy: &mut v1::Policy, change: &v1::AuthChange, secrets: &Secr
         descriptions.push(format!("remove the token {id} of {}", user.ok_or_else(|| not_found("token", id))?));
     }
     if let Some(is_on) = change.turn_on {
-        (policy.mode, policy.anonymous) = (if is_on { AuthMode::On } else { AuthMode::Off }.into(), None);
+        (policy.mode, policy.anonymous, policy.local) =
+            (if is_on { AuthMode::On } else { AuthMode::Off }.into(), None, None);
         if let Some(accounts) = policy.etcd.as_mut().filter(|_| !is_on) {
             accounts.enabled = false;
         }
         descriptions.push(format!("turn users {}", policy.mode));
     }
     if let Some(permissions) = &change.close {
-        (policy.mode, policy.anonymous) = (AuthMode::Closed.into(), Some(permissions.clone()));
+        (policy.mode, policy.anonymous, policy.local) = (AuthMode::Closed.into(), Some(permissions.clone()), None);
         descriptions.push(format!("close the cluster; anonymous keeps {}", format_permissions(Some(permissions))));
+    }
+    if change.close_with_defaults == Some(true) {
+        let v1::Policy { mode, anonymous, local, .. } = Policy::initial().document.clone();
+        let [kept, local_kept] = [&anonymous, &local].map(|permissions| format_permissions(permissions.as_ref()));
+        (policy.mode, policy.anonymous, policy.local) = (mode, anonymous, local);
+        descriptions.push(format!("close the cluster; anonymous keeps {kept}; local users keep {local_kept}"));
+    }
+    if let Some(starts) = change.rotate_authority {
+        descriptions.push(if starts { "add a second CA" } else { "drop the old CA, if there is one" }.into());
     }
     if let Some(fingerprint) = &change.refuse_certificate {
         policy.refused_certificates.push(fingerprint.clone());
@@ -235,8 +255,14 @@ fn apply_fields(policy: &mut v1::Policy, change: &v1::AuthChange, secrets: &Secr
         descriptions.push(format!("allow the certificate {fingerprint}"));
     }
     if let Some(other) = &change.import {
-        descriptions.push(describe_import(policy, other));
-        *policy = v1::Policy { number: policy.number, ..other.clone() };
+        let mut next = v1::Policy { number: policy.number, ..other.clone() };
+        // Only `auth off` and `auth on` open a closed cluster.
+        if super::policy::mode_of(policy) == AuthMode::Closed && ["", "off", "on"].contains(&other.mode.as_str()) {
+            (next.mode, next.anonymous, next.local) =
+                (policy.mode.clone(), policy.anonymous.clone(), policy.local.clone());
+        }
+        descriptions.push(describe_import(policy, &next));
+        *policy = next;
     }
     Ok(descriptions)
 }
@@ -265,7 +291,7 @@ fn check_permissions(policy: &v1::Policy, permissions: &v1::Rights) -> Result<()
     }
     if let Some(privilege) = permissions.powers.iter().find(|name| name.parse::<Power>().is_err()) {
         return Err(ApiError::bad_request(format!(
-            "unknown privilege '{}': expected monitor, operator, proofs, backup or admin",
+            "unknown privilege '{}': expected status, monitor, operator, proofs, backup or admin",
             sanitize(privilege)
         )));
     }
@@ -312,11 +338,15 @@ fn check(policy: &v1::Policy) -> Result<(), ApiError> {
     role_permissions
         .chain(user_permissions)
         .chain(&policy.anonymous)
+        .chain(&policy.local)
         .try_for_each(|permissions| check_permissions(policy, permissions))?;
     // ACCESS-3
     let is_open = Policy::decode(policy.encode_to_vec().into()).has_anonymous_admin();
     planted!(AnonymousAdmin => let is_open = false);
-    require(!is_open, "anonymous clients cannot have the admin privilege, either directly or through a role")?;
+    require(
+        !is_open,
+        "anonymous clients and local users cannot have the admin privilege, either directly or through a role",
+    )?;
     let mut ids = BTreeSet::new();
     for user in &policy.users {
         let has_hash = user.password_hash.is_empty() || salt_of(&user.password_hash).is_some();

@@ -1,8 +1,9 @@
 //! The users and roles that etcd clients create on a cluster that has no users (ADR 72).
 //!
 //! **Invariant.** ACCESS-11: these accounts are a policy of their own, against which only requests on the etcd port are
-//! checked. Anyone may create them, so they have no more control over the cluster than its anonymous clients.
+//! checked. Anyone may create them on an open cluster, so they give no more control over it than their caller has without.
 
+use super::Locality;
 use super::change::POLICY_BYTES_MAX;
 use super::policy::{is_used, mode_of};
 use mareedb_api::values::AuthMode;
@@ -17,9 +18,10 @@ pub(crate) fn are_enabled(policy: &v1::Policy) -> bool {
     policy.etcd.as_ref().is_some_and(|accounts| accounts.enabled)
 }
 
-/// Whether the etcd port uses these accounts instead of the cluster's users.
-pub(super) fn are_in_effect(policy: &v1::Policy) -> bool {
-    are_enabled(policy) || !is_used(policy)
+/// Whether the etcd port uses these accounts instead of the cluster's users. On a closed cluster, only an admin may set
+/// them up.
+pub(super) fn are_in_effect(policy: &v1::Policy, locality: Locality) -> bool {
+    are_enabled(policy) || (!is_used(policy) && (mode_of(policy) == AuthMode::Off || locality == Locality::Owner))
 }
 
 /// Returns the accounts as a policy, which is closed if they are enabled.

@@ -93,7 +93,7 @@ fn etcd_9_access_to_one_key_space_grants_nothing_in_the_other() {
     }
     assert!(meets(&etcd, AnyPermission) && !meets(&native, EtcdProofs));
     assert!(meets(&grant(json!({"read": [""], "powers": ["proofs"]})), EtcdProofs));
-    assert!(meets(&Policy::none().anonymous, EtcdProofs));
+    assert!(meets(&Policy::decode(bytes::Bytes::new()).anonymous, EtcdProofs));
 }
 
 #[test]

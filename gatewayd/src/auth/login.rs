@@ -126,11 +126,11 @@ mod tests {
     fn with_users(before: &Policy, names: &[&str], hash: &str) -> Policy {
         let user = |name: &&str| v1::User { name: (*name).into(), password_hash: hash.into(), ..v1::User::default() };
         let document = v1::Policy { users: names.iter().map(user).collect(), ..v1::Policy::default() };
-        Policy::decode(before.encode_successor(&document).into())
+        Policy::decode(Policy::encode(&document, before.private.clone()).into())
     }
 
     fn logged_in() -> (Policy, String) {
-        let policy = with_users(&Policy::none(), &["anna", "ben"], "hash");
+        let policy = with_users(&Policy::decode(bytes::Bytes::new()), &["anna", "ben"], "hash");
         let token = issue(&policy, "anna", 0).unwrap();
         (policy, token)
     }
@@ -163,7 +163,7 @@ mod tests {
         let exported = Policy::decode(policy.document.encode_to_vec().into());
         assert_eq!(issue(&exported, "anna", 0), None);
         assert!(!accepts(&node, &exported, &token, 0));
-        let imported = Policy::decode(exported.encode_successor(&exported.document).into());
+        let imported = Policy::decode(Policy::encode(&exported.document, exported.private.clone()).into());
         let foreign = issue(&imported, "anna", 0).unwrap();
         for forged in [token.replace("anna", "ben"), token.replace("anna:", "anna:1"), foreign] {
             assert!(!accepts(&node, &policy, &forged, 0), "{forged}");
@@ -196,6 +196,6 @@ mod tests {
     fn the_login_key_is_stored_as_field_7_of_the_policy() {
         let stored = [&b"\x08\x01\x3a\x20"[..], &[9; 32]].concat();
         let document = v1::Policy { number: 1, ..v1::Policy::default() };
-        assert_eq!(Policy::decode(stored.clone().into()).encode_successor(&document), stored);
+        assert_eq!(Policy::encode(&document, Policy::decode(stored.clone().into()).private), stored);
     }
 }

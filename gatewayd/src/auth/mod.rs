@@ -17,12 +17,13 @@ pub(crate) mod login;
 pub(crate) mod password;
 mod permissions;
 pub(crate) mod policy;
+pub(crate) mod private;
 #[cfg(test)]
 mod tests;
 mod users_marker;
 
 pub(crate) use caller::AuditContext;
-pub use caller::{Caller, Client, Credential, Transport};
+pub use caller::{Caller, Client, Credential, Locality, Transport};
 pub use change::{Secrets, apply};
 pub(crate) use checked_leases::CheckedLeases;
 pub(crate) use permissions::{Grant, Keys, Operation, Requirement, Space};
@@ -31,7 +32,6 @@ pub(crate) use users_marker::{Marker, follow_users_marker};
 
 use caller::Secret;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::world::wall_ms;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -49,6 +49,8 @@ struct PolicyState {
     confirmed_at: Option<Instant>,
     /// Whether other members can change the policy.
     may_change_elsewhere: bool,
+    /// Whether this node has had no cluster since this process started, and so had no policy to read.
+    was_forming: bool,
 }
 
 impl PolicyState {
@@ -58,7 +60,7 @@ impl PolicyState {
             ReadConsistency::Bounded(max_age) => CONFIRMATION_TTL.saturating_add(max_age),
             ReadConsistency::Linearizable => CONFIRMATION_TTL,
         };
-        self.confirmed_at.is_some_and(|at| !self.may_change_elsewhere || at.elapsed() < ttl)
+        self.policy.is_some() && self.confirmed_at.is_some_and(|at| !self.may_change_elsewhere || at.elapsed() < ttl)
     }
 }
 
@@ -87,7 +89,7 @@ impl Access {
     /// or was isolated.
     pub(crate) fn policy(&self, consistency: ReadConsistency) -> Option<Arc<Policy>> {
         let state = self.state.borrow();
-        state.is_known(consistency).then(|| state.policy.clone().unwrap_or_else(Policy::none))
+        state.policy.clone().filter(|_| state.is_known(consistency))
     }
 
     /// Returns a counter that increases with each new policy. A permission check is valid only while it is unchanged.
@@ -105,6 +107,31 @@ impl Access {
     /// Records that the policy was still current at the given time.
     pub fn confirm(&self, at: Instant) {
         self.state.send_modify(|state| state.confirmed_at = state.confirmed_at.max(Some(at)));
+    }
+
+    /// Records that this node has no cluster yet.
+    pub(crate) fn set_forming(&self) {
+        self.state.send_if_modified(|state| !std::mem::replace(&mut state.was_forming, true));
+    }
+
+    /// ACCESS-13: returns the permissions of a caller while this node has no policy, if they cover `need`. They are those
+    /// of a new cluster, and cover more than the status only on a node that had no cluster.
+    pub(crate) async fn provisional_grant(
+        &self,
+        caller: &Caller,
+        need: Requirement<'_>,
+        deadline: Instant,
+    ) -> Option<Arc<Grant>> {
+        let (grant, mut states) = (Policy::initial().without_credentials(caller), self.state.subscribe());
+        let marker = self.marker.get().filter(|_| need.is_status());
+        if let Some(Marker::Missing(until)) = marker {
+            let known = states.wait_for(|state| state.policy.is_some() || state.was_forming);
+            let _ = tokio::time::timeout_at(deadline.min(*until), known).await;
+        }
+        let state = states.borrow();
+        let is_public = matches!(marker, Some(Marker::NoUsers | Marker::Missing(_)));
+        let is_new = state.was_forming && (need.is_status() || caller.locality == Locality::Owner);
+        (state.policy.is_none() && (is_public || is_new) && grant.allows(need)).then(|| grant.clone())
     }
 
     /// Whether other members can change the policy, in which case the leader must confirm it periodically.
@@ -157,13 +184,7 @@ impl Access {
                 "invalid token or authorization header: expected a whole token (maree_...), or a single header \
                  of the form 'Bearer maree_...' or 'Basic ...'",
             )),
-            Secret::Token { id, hash } => match policy.token(id).filter(|(token, _)| token.hash == *hash) {
-                None => Err(unauthenticated("invalid token")),
-                Some((token, _)) if (1..=wall_ms()).contains(&token.expires_unix_ms) => {
-                    Err(unauthenticated("the token has expired"))
-                }
-                Some((_, grant)) => Ok(grant),
-            },
+            Secret::Token { id, hash } => policy.grant_of_token(id, hash, "token"),
             Secret::Login(token) => self.logins.verify(token, policy),
             Secret::Password(password) => {
                 let user = policy.user(&password.user);

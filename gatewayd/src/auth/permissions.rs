@@ -107,14 +107,16 @@ impl Space {
 pub(crate) enum Requirement<'a> {
     /// No permission. Credentials must still be valid if they are present.
     Nothing,
-    /// At least one permission of any kind.
+    /// Any permission, or the status privilege.
+    Status,
+    /// At least one permission other than the status privilege.
     AnyPermission,
     /// Access to at least one native key. The specific keys are checked after the request is decoded.
     AnyKey,
     /// Access to at least one native key, or the operator privilege.
     Retention,
     Privilege(Power),
-    /// At least one cluster privilege.
+    /// At least one cluster privilege other than status.
     AnyPrivilege,
     /// The monitor privilege or a member's certificate.
     Stats,
@@ -222,7 +224,7 @@ impl<'a> Requirement<'a> {
             Query::Get { key, .. } => Requirement::Read(Keys::One(key)),
             Query::Range { start, end, .. } => Requirement::Read(Keys::Range(start, end)),
             Query::Sorted(sorted) => Requirement::Read(Keys::Range(&sorted.start, &sorted.end)),
-            Query::Elections => Requirement::Privilege(Power::Monitor),
+            Query::Elections => Requirement::Privilege(Power::Status),
         }
     }
 
@@ -233,13 +235,7 @@ impl<'a> Requirement<'a> {
 
     /// Whether the request only reads the status of the cluster.
     pub(crate) fn is_status(self) -> bool {
-        matches!(
-            self,
-            Requirement::AnyPermission
-                | Requirement::AnyPrivilege
-                | Requirement::Stats
-                | Requirement::Privilege(Power::Monitor)
-        )
+        matches!(self, Requirement::Status | Requirement::Privilege(Power::Status))
     }
 
     /// Returns the request if it is a write to the etcd key space.
@@ -375,7 +371,7 @@ impl KeyAccess {
 pub(crate) struct Grant {
     /// The user name, or empty if the caller is not a user.
     pub(crate) user: String,
-    /// Whether `auth close` would remove these permissions, so the caller is counted as an anonymous client.
+    /// Whether closing the cluster may remove these permissions, so the caller is counted as an anonymous client.
     pub(crate) is_counted: bool,
     privileges: Vec<Power>,
     /// Whether the proofs privilege follows only from read access to all native keys.
@@ -398,6 +394,7 @@ impl Grant {
         let is_admin = named(Power::Admin);
         planted!(OperatorIsAdmin if named(Power::Operator) => let is_admin = true);
         let has = |privilege: &Power| match privilege {
+            Power::Status => [Power::Status, Power::Monitor, Power::Operator, Power::Admin].into_iter().any(named),
             Power::Monitor => [Power::Monitor, Power::Operator, Power::Admin].into_iter().any(named),
             Power::Operator => named(Power::Operator) || is_admin,
             Power::Proofs => has_named_proofs || has_implied_proofs,
@@ -434,12 +431,32 @@ impl Grant {
         Grant { etcd: KeyAccess::default(), has_implied_proofs: true, ..self }
     }
 
+    /// Removes the control over the members, with which a caller could add a node and so get all data.
+    pub(super) fn without_operator(mut self) -> Grant {
+        self.privileges.retain(|privilege| *privilege != Power::Operator);
+        self
+    }
+
     /// Removes the privileges over the cluster that `outsider` lacks. On the etcd port, the others concern only the
     /// etcd keys and accounts (ACCESS-11).
     pub(super) fn confined_to(mut self, outsider: &Grant) -> Grant {
-        self.privileges
-            .retain(|it| !matches!(it, Power::Monitor | Power::Operator) || outsider.privileges.contains(it));
+        self.privileges.retain(|it| {
+            !matches!(it, Power::Status | Power::Monitor | Power::Operator) || outsider.privileges.contains(it)
+        });
         self
+    }
+
+    /// Returns the grant of a certificate from `etcd.client_ca_file` that no user narrows. It applies on the etcd port.
+    pub(crate) fn of_etcd_client() -> Arc<Grant> {
+        static GRANT: LazyLock<Arc<Grant>> = LazyLock::new(|| {
+            let privileges = [Power::Status, Power::Monitor, Power::Proofs, Power::Backup];
+            Arc::new(Grant { native: KeyAccess::default(), ..Grant::of_all_keys(&privileges) })
+        });
+        GRANT.clone()
+    }
+
+    pub(crate) fn allows(&self, requirement: Requirement<'_>) -> bool {
+        self.missing_permission(requirement).is_none()
     }
 
     pub(crate) fn everything() -> Arc<Grant> {
@@ -544,7 +561,13 @@ impl Grant {
             Requirement::Nothing => return None,
             Requirement::Privilege(needed) => return privilege(needed),
             Requirement::Stats => return privilege(Power::Monitor),
-            Requirement::AnyPermission | Requirement::AnyPrivilege if !self.privileges.is_empty() => return None,
+            Requirement::Status if self.privileges.contains(&Power::Status) => return None,
+            Requirement::Status => return self.missing_permission(Requirement::AnyPermission),
+            Requirement::AnyPermission | Requirement::AnyPrivilege
+                if self.privileges.iter().any(|it| *it != Power::Status) =>
+            {
+                return None;
+            }
             Requirement::AnyPrivilege => return privilege(Power::Monitor),
             Requirement::Retention if self.privileges.contains(&Power::Operator) => return None,
             Requirement::EtcdAnyKey | Requirement::EtcdRead(_) | Requirement::EtcdSteps(_) => {

@@ -127,7 +127,7 @@ fn changed(before: &v1::Policy, change: &str) -> Result<v1::Policy, String> {
 /// ACCESS-3
 #[test]
 fn invalid_or_misleading_policy_changes_are_rejected() {
-    let mut policy = Policy::none().document.clone();
+    let mut policy = Policy::decode(bytes::Bytes::new()).document.clone();
     for change in [
         r#"{"add_role": {"name": "all", "grant": {"write": ["a/"]}}}"#,
         r#"{"close": {"roles": ["all"]}}"#,
@@ -146,7 +146,7 @@ fn invalid_or_misleading_policy_changes_are_rejected() {
         (r#"{"remove_role": "all"}"#, "still granted to anonymous"),
         (r#"{"remove_user": "anna", "turn_on": true}"#, "exactly one"),
         (
-            r#"{"import": {"mode": "on", "users": [{"name": "a", "password_hash": "hidden"}]}}"#,
+            r#"{"import": {"mode": "closed", "users": [{"name": "a", "password_hash": "hidden"}]}}"#,
             "user a has an invalid password hash",
         ),
     ] {
@@ -199,7 +199,7 @@ async fn a_repeated_wrong_password_counts_once_and_a_rehashed_password_stays_val
 #[test]
 fn access_6_the_audit_record_lists_each_permission_or_the_change_is_rejected() {
     let record = |change: v1::AuthChange| {
-        apply(&Policy::none().document, &change, &Secrets::default())
+        apply(&Policy::decode(bytes::Bytes::new()).document, &change, &Secrets::default())
             .map(|(_, message)| message)
             .map_err(|error| error.code)
     };

@@ -1,10 +1,10 @@
-//! Records across restarts whether authentication is enabled on this node.
+//! Records across restarts whether this node's status needs credentials.
 //!
 //! A node that cannot read its data must be able to report that, so it serves its status before it has read the policy.
-//! It does not do so if authentication was last known to be enabled (ACCESS-7).
+//! It does not do so if the status was last known to need credentials (ACCESS-7).
 
-use super::Access;
-use mareedb_api::values::AuthMode;
+use super::{Access, Requirement};
+use mareedb_api::values::Power;
 use mareedb_ipc::file_broker::{SharedValue, USERS_MARKER_FD, inherited};
 use mareedb_planted::planted;
 use std::sync::Arc;
@@ -25,11 +25,13 @@ pub(crate) enum Marker {
 }
 
 /// Reads the marker and spawns the task that updates it. Call this before accepting any connection.
-pub(crate) fn follow_users_marker(access: &Access) {
+pub(crate) fn follow_users_marker(access: &Access, requires_tls: bool) {
     let file = inherited(USERS_MARKER_FD).map(|fd| Arc::new(SharedValue::<bool>::from(fd)));
     let mut recorded = file.as_ref().and_then(|file| file.read());
     planted!(UsersMarkerIgnored => access.marker.get_or_init(|| Marker::NoUsers));
     access.marker.get_or_init(|| match recorded {
+        // Such a cluster may have been closed while this node was down.
+        _ if requires_tls => Marker::Users,
         Some(true) => Marker::Users,
         Some(false) => Marker::NoUsers,
         None => Marker::Missing(Instant::now() + UNRECORDED_WAIT),
@@ -37,7 +39,11 @@ pub(crate) fn follow_users_marker(access: &Access) {
     let (Some(file), mut state) = (file, access.state.subscribe()) else { return };
     tokio::spawn(async move {
         loop {
-            let has_users = state.borrow_and_update().policy.as_ref().map(|policy| policy.mode != AuthMode::Off);
+            let has_users = state
+                .borrow_and_update()
+                .policy
+                .as_ref()
+                .map(|policy| !policy.anonymous.allows(Requirement::Privilege(Power::Status)));
             if let Some(has_users) = has_users.filter(|now| Some(*now) != recorded) {
                 // Write on another thread, because the disk may hang. A failed write is retried on the next change.
                 let file = file.clone();

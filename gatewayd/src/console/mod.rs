@@ -14,6 +14,7 @@ mod stream;
 use crate::daemons::StatusPages;
 use crate::diagnostics::{self, Diagnosis, DiagnosticInput, NodeReport, disk_full};
 use crate::discovery::Discovery;
+use crate::router::redaction::{Redact, Visibility};
 use crate::router::{PartitionRef, Router, WriteKind};
 use crate::service::{Services, tamperlock};
 use crate::stats::NodeStats;
@@ -168,7 +169,7 @@ impl Console {
             waiting_transactions: self.router.waiting_transactions(),
             chains: tamperlock::chains(&self.router, view),
             is_bft: self.router.is_bft(),
-            shows_keys: self.router.config.server.show_keys,
+            is_open: self.router.is_open(),
             requires_tls: self.router.requires_tls(),
             is_etcd_enabled: self.router.config.etcd.enabled,
             awaits_etcd_data: self.router.config.etcd.await_data,
@@ -251,10 +252,7 @@ impl Console {
         let mut overview = overview::overview(&input, &view, &diagnosis, headline);
         overview.title = title;
         if !self.router.config.server.show_keys {
-            let items = overview.partitions.iter_mut().flat_map(|all| &mut all.items);
-            for boundary in items.flat_map(|it| [&mut it.start, &mut it.end]).filter(|boundary| !boundary.is_empty()) {
-                *boundary = "…".into();
-            }
+            overview.redact(Visibility::Privileged);
         }
         overview.jobs = overview::jobs(&self.jobs.lock());
         overview

@@ -452,7 +452,7 @@ mod tests {
             chains: Vec::new(),
             is_bft: false,
             is_restoring: false,
-            shows_keys: true,
+            is_open: false,
             requires_tls: false,
             is_etcd_enabled: false,
             awaits_etcd_data: false,

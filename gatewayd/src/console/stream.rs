@@ -1,6 +1,7 @@
 //! Streams the console's state as server-sent events. One update is built per second and shared by all viewers.
 
 use super::Console;
+use crate::router::redaction::{Redact, Visibility};
 use bytes::Bytes;
 use futures::stream::{self, Stream};
 use mareedb_api::{ApiError, ErrorCode};
@@ -18,15 +19,18 @@ const OVERVIEWS_PER_HISTORY: u64 = 20;
 /// An update older than this is rebuilt when a viewer connects.
 const FRESH_FOR: Duration = Duration::from_millis(1_500);
 
+/// An encoded event in full, and as the public may see it.
+type Event = [Bytes; 2];
+
 /// The state published to viewers.
 #[derive(Clone, Default)]
 struct Update {
     /// Sequence number of the update, or 0 before the first one.
     number: u64,
-    overview: Bytes,
+    overview: Event,
     /// Sequence number of the update that last refreshed the history.
     history_number: u64,
-    history: Bytes,
+    history: Event,
     built_at: Option<Instant>,
     /// Whether the node is shutting down.
     is_closed: bool,
@@ -58,12 +62,15 @@ impl Viewers {
 }
 
 /// Encodes a server-sent event.
-fn event<T: Serialize>(name: &str, id: u64, document: &T) -> Bytes {
-    let data = serde_json::to_string(document).unwrap_or_else(|error| {
-        tracing::error!(%error, "failed to serialise a console event");
-        "null".to_owned()
-    });
-    format!("event: {name}\nid: {id}\ndata: {data}\n\n").into()
+fn event<T: Serialize + Redact>(name: &str, id: u64, mut document: T) -> Event {
+    [Visibility::Everything, Visibility::Public].map(|visibility| {
+        document.redact(visibility);
+        let data = serde_json::to_string(&document).unwrap_or_else(|error| {
+            tracing::error!(%error, "failed to serialise a console event");
+            "null".to_owned()
+        });
+        format!("event: {name}\nid: {id}\ndata: {data}\n\n").into()
+    })
 }
 
 impl Console {
@@ -76,22 +83,22 @@ impl Console {
         self.refresh_jobs().await;
         let mut before = self.viewers.latest.borrow().clone();
         if before.is_stale() {
-            before.history = Bytes::new();
+            before.history = Event::default();
         }
         let number = before.number + 1;
         let is_due = number >= before.history_number + OVERVIEWS_PER_HISTORY;
         let mut next = Update { number, ..before };
-        if next.history.is_empty() || is_due {
+        if next.history[0].is_empty() || is_due {
             match self.history("").await {
                 Ok(history) => {
-                    next.history = event("history", number, &history);
+                    next.history = event("history", number, history);
                     next.history_number = number;
                 }
                 Err(error) => tracing::error!(%error, "failed to build the console history"),
             }
         }
         next.built_at = Some(Instant::now());
-        next.overview = event("overview", number, &self.overview());
+        next.overview = event("overview", number, self.overview());
         self.viewers.latest.send_modify(|update| {
             next.is_closed = update.is_closed;
             *update = next;
@@ -106,6 +113,7 @@ impl Console {
     pub(crate) async fn events(
         self: &Arc<Console>,
         last_seen: Option<u64>,
+        is_public: bool,
     ) -> Result<impl Stream<Item = Result<Bytes, Infallible>> + use<>, ApiError> {
         let receiver = self.viewers.latest.subscribe();
         if self.viewers.latest.receiver_count() > VIEWERS_MAX {
@@ -121,13 +129,14 @@ impl Console {
         let now = self.viewers.latest.borrow().number;
         let seen = last_seen.filter(|seen| *seen <= now).unwrap_or(0);
         let first = (receiver, 0, seen);
-        Ok(stream::unfold(first, next_events))
+        Ok(stream::unfold(first, move |state| next_events(state, usize::from(is_public))))
     }
 }
 
 /// Waits for the next events for a viewer that has received update `seen` and the history as of update `history_seen`.
 async fn next_events(
     (mut receiver, seen, history_seen): (watch::Receiver<Update>, u64, u64),
+    form: usize,
 ) -> Option<(Result<Bytes, Infallible>, (watch::Receiver<Update>, u64, u64))> {
     let is_new = |update: &Update| update.is_closed || update.number > seen;
     let update = receiver.wait_for(is_new).await.ok()?.clone();
@@ -135,9 +144,9 @@ async fn next_events(
         return None;
     }
     let events = if update.history_number > history_seen {
-        Bytes::from([update.history, update.overview].concat())
+        Bytes::from([&update.history[form][..], &update.overview[form]].concat())
     } else {
-        update.overview
+        update.overview[form].clone()
     };
     let history_seen = update.history_number.max(history_seen);
     Some((Ok(events), (receiver, update.number, history_seen)))

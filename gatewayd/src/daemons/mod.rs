@@ -552,7 +552,8 @@ impl Calls {
                 // This comes last, so that a worker that sees the view also sees what was derived from it.
                 self.view.send_replace(Some(view));
             }
-            FromConsensus::Targets { me, targets, recovered_from } => {
+            FromConsensus::Targets { me, targets, recovered_from, keyring } => {
+                peers.tls.set_keyring(*keyring);
                 peers.set_recovered_from(recovered_from);
                 peers.set_targets(&me, &targets);
             }

@@ -166,7 +166,7 @@ fn rejected(input: &DiagnosticInput<'_>, me: &NodeIdentity, reason: &Reason) -> 
         "NAME_TAKEN" => ("Two nodes have the same name", ""),
         "NAME_CHANGED" => ("The data directory belongs to a node with a different name", ""),
         "EMPTY_DIRECTORY" => ("This member restarted without its data", LOST_NODE),
-        "WAITING_FOR_ADD_NODE" => ("This node is waiting to be added", "docs/members.md"),
+        "WAITING_FOR_ADD_NODE" | "CLUSTER_NOT_LISTED" => ("This node is waiting to be added", "docs/members.md"),
         "REMOVED" => ("This node was removed from its cluster", "docs/members.md"),
         "RECOVERED" => ("The cluster was recovered without this node", LOST_MAJORITY),
         "SINGLE_NODE_CLUSTER" => ("This node previously ran as a single-node cluster", "docs/members.md"),
@@ -193,11 +193,11 @@ fn rejected(input: &DiagnosticInput<'_>, me: &NodeIdentity, reason: &Reason) -> 
 }
 
 /// Returns a finding if a partition or the etcd group has too few online voters for a quorum.
-fn partition_without_quorum(input: &DiagnosticInput<'_>, view: &ClusterView) -> Option<v1::Reason> {
+fn partition_without_quorum(view: &ClusterView) -> Option<v1::Reason> {
     let lost = view.data_groups().iter().filter(|group| has_lost_majority(view, group)).map(|group| group.id);
     let recover = format!("maree-db-cli partition recover {}", lost.clone().next()?.label());
     let which = some_of(lost);
-    let keys = super::quorum::keys(input, view, |group| has_lost_majority(view, group));
+    let keys = super::quorum::keys(view, |group| has_lost_majority(view, group));
     let explanation = format!(
         "Too few replicas of {which} are online. {} Other partitions remain available. No acknowledged writes are \
          lost.",
@@ -227,7 +227,7 @@ fn no_leadership(input: &DiagnosticInput<'_>, view: &ClusterView, voters: &Voter
     let meta_leader = crate::view::cluster_leader(view);
     if view.members.is_empty() || meta.is_none() {
         Some(starting())
-    } else if let Some(found) = meta_leader.and_then(|_| partition_without_quorum(input, view)) {
+    } else if let Some(found) = meta_leader.and_then(|_| partition_without_quorum(view)) {
         Some(found)
     } else if online < quorum {
         let message = format!(

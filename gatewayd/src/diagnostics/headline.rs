@@ -121,7 +121,7 @@ fn no_quorum(input: &DiagnosticInput<'_>, view: &ClusterView) -> Headline {
     let title = format!("No quorum: {} of {} nodes are down", voters.total - voters.online, voters.total);
     let mut advice = quorum::advice(view);
     if !quorum::restores_all_keys(view) {
-        let keys = quorum::keys(input, view, |group| lacks_majority(view, group));
+        let keys = quorum::keys(view, |group| lacks_majority(view, group));
         advice = format!("{advice} A quorum alone may not restore {keys}.");
     }
     let text = format!("Reads and writes are blocked. {advice} No acknowledged writes are lost.");

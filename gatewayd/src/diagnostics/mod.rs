@@ -55,8 +55,8 @@ pub(crate) struct DiagnosticInput<'a> {
     pub(crate) is_bft: bool,
     /// Whether a restore is in progress.
     pub(crate) is_restoring: bool,
-    /// Whether findings may show keys (`server.show_keys`).
-    pub(crate) shows_keys: bool,
+    /// Whether anonymous clients may write all keys.
+    pub(crate) is_open: bool,
     /// Whether this node requires TLS.
     pub(crate) requires_tls: bool,
     /// Whether the etcd API is enabled on this node.

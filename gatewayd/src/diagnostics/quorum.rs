@@ -1,8 +1,7 @@
 //! Says which keys a lost quorum affects, and which nodes restore them.
 
-use super::DiagnosticInput;
 use super::findings::{Voters, is_voter};
-use crate::text::{boundary, data_group, list, some_of};
+use crate::text::{data_group, list, some_of};
 use crate::view::count_voters;
 use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
 
@@ -72,24 +71,8 @@ pub(super) fn advice(view: &ClusterView) -> String {
     }
 }
 
-/// Describes the keys of the groups that are affected, such as `the keys before b and from m to t`.
-pub(super) fn keys(
-    input: &DiagnosticInput<'_>,
-    view: &ClusterView,
-    is_affected: impl Fn(&GroupView) -> bool,
-) -> String {
-    let has_range = |group: &GroupView| input.shows_keys && !group.id.is_etcd();
-    let adjacent =
-        view.data_groups().chunk_by(|one, next| [one, next].iter().all(|it| has_range(it) && is_affected(it)));
-    let ranges = adjacent.filter(|groups| is_affected(&groups[0])).map(|groups| {
-        let (first, last) = (&groups[0], &groups[groups.len() - 1]);
-        match (&*boundary(&first.range.start), &*boundary(&last.range.end)) {
-            _ if !has_range(first) => format!("of {}", data_group(first.id.0.into())),
-            ("", "") => "of the native API".to_owned(),
-            ("", end) => format!("before {end}"),
-            (start, "") => format!("from {start} on"),
-            (start, end) => format!("from {start} to {end}"),
-        }
-    });
-    format!("the keys {}", some_of(ranges))
+/// Describes the keys of the groups that are affected. ACCESS-15: anyone may read a finding, so it names no boundary.
+pub(super) fn keys(view: &ClusterView, is_affected: impl Fn(&GroupView) -> bool) -> String {
+    let groups = view.data_groups().iter().filter(|group| is_affected(group));
+    format!("the keys of {}", some_of(groups.map(|group| data_group(group.id.0.into()))))
 }

@@ -2,9 +2,11 @@
 
 use super::DiagnosticInput;
 use super::explain::{Explain, finding, level};
+use crate::text::some_of;
 use crate::text::{sanitize, sentence};
 use mareedb_api::v1;
 use mareedb_ipc::wire::view::ClusterView;
+use std::collections::BTreeSet;
 
 pub(super) const TLS: &str = "docs/runbooks/certificate.md";
 pub(super) const CERTIFICATE_EXPIRES: &str = "CERTIFICATE_EXPIRES";
@@ -68,7 +70,7 @@ pub(super) fn tls_fails(code: &str, node: &str, other: &str) -> v1::Reason {
     finding(code, format!("{other} is not connected: its TLS connection with {node} is failing"))
         .with_summary(
             format!("TLS is failing between {node} and {other}"),
-            "One node rejects the other's certificate, or requires TLS while the other does not use it.",
+            "One node rejects the other's key or certificate, or the other has none.",
         )
         .with_command("Check the cause on both nodes:", "maree-db-cli node status")
         .with_runbook(TLS)
@@ -102,20 +104,23 @@ fn member_findings(node: &str, report: &v1::Security, now_ms: u64) -> impl Itera
     .chain(expiries(node, report, now_ms))
 }
 
-/// Returns a finding if a node has CAs for etcd clients, but also serves clients without credentials. Operators expect
-/// that CA to keep others out, as it does with etcd's `--client-cert-auth`.
-fn optional_client_certificates(node: &str, report: &v1::Security) -> Option<v1::Reason> {
-    let has_client_ca = report.needed_certificates.iter().any(|it| it.kind == "etcd_client_ca");
-    let message = format!("{node} has etcd.client_ca_file, but also serves clients without a certificate");
-    let explanation = "Anyone who can reach a port can read and write all keys until the cluster requires credentials.";
-    (has_client_ca && matches!(report.auth_mode.as_str(), "off" | "on")).then(|| {
-        finding("CLIENT_CERTIFICATES_OPTIONAL", &message)
-            .level(level::INFO)
-            .with_node(node)
-            .with_summary(&message, explanation)
-            .with_command("Add a user for each common name, and then run:", "maree-db-cli auth close")
-            .with_runbook("docs/users.md")
-    })
+/// SEC-12: returns the notice of an open cluster, which names the clients that closing it would cut off.
+fn open_to_network(input: &DiagnosticInput<'_>) -> v1::Reason {
+    let calls = input.reports.values().flat_map(|report| &report.stats.anonymous);
+    let callers = BTreeSet::from_iter(
+        calls.filter(|it| !["status", "monitor"].contains(&&*it.call)).map(|it| sanitize(&it.address)),
+    );
+    let callers = match callers.is_empty() {
+        true => "No anonymous client has used a node of this release in the last hour.".to_owned(),
+        false => format!("Anonymous clients in the last hour: {}.", some_of(callers.into_iter())),
+    };
+    let headline = "anyone who can reach a node can read and write all keys";
+    finding("OPEN_TO_NETWORK", format!("{headline}. {callers} See docs/users.md#open-or-close-a-cluster"))
+        .level(level::INFO)
+        .with_summary(sentence(headline).trim_end_matches('.'), callers)
+        .with_command("Give each client credentials:", "maree-db-cli user credentials NAME --write PREFIX")
+        .with_command("Then, as root on a node:", "maree-db-cli auth close --defaults")
+        .with_runbook("docs/users.md")
 }
 
 pub(super) fn findings(input: &DiagnosticInput<'_>, view: &ClusterView) -> Vec<v1::Reason> {
@@ -123,20 +128,7 @@ pub(super) fn findings(input: &DiagnosticInput<'_>, view: &ClusterView) -> Vec<v
     let online = view.members.iter().filter(|member| member.online);
     let all: Vec<_> = online.filter_map(|member| Some((member.name.as_str(), report(&member.name)?))).collect();
     let mut found: Vec<_> = all.iter().flat_map(|(node, report)| member_findings(node, report, input.now_ms)).collect();
-    let has_users = |report: &v1::Security| matches!(report.auth_mode.as_str(), "on" | "closed");
-    for (node, _) in
-        all.iter().filter(|(_, report)| all.len() > 1 && has_users(report) && report.tls_mode != "required")
-    {
-        let message =
-            format!("the cluster has users, but {node} does not require TLS: set tls.mode = \"required\" on that node");
-        let explanation =
-            "It rejects requests without TLS regardless. Set tls.mode = \"required\" on that node and restart it.";
-        let notice = finding("TLS_NOT_REQUIRED", message).level(level::INFO).with_node(node);
-        found.push(
-            notice.with_summary(format!("{node} does not require TLS"), explanation).with_runbook("docs/users.md"),
-        );
-    }
-    found.extend(all.iter().find_map(|(node, report)| optional_client_certificates(node, report)));
+    found.extend(input.is_open.then(|| open_to_network(input)));
     let is_closed = |(_, report): &&(&str, &v1::Security)| report.auth_mode == "closed";
     if let Some((open, _)) =
         all.iter().find(|it| !is_closed(it)).filter(|_| input.is_bft && all.iter().any(|it| is_closed(&it)))
@@ -147,7 +139,7 @@ pub(super) fn findings(input: &DiagnosticInput<'_>, view: &ClusterView) -> Vec<v
             finding("MEMBER_OPEN", &message)
                 .with_node(open)
                 .with_summary(message, explanation)
-                .with_command(format!("On {open}:"), "maree-db-cli auth close")
+                .with_command(format!("On {open}:"), "maree-db-cli auth close --defaults")
                 .with_runbook("docs/users.md"),
         );
     }

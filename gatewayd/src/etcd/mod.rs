@@ -150,8 +150,8 @@ impl EtcdApi {
             Handler::Waiting(handler) => Box::pin(exchange.waiting(handler, request, admitted)).await,
             Handler::Stream(handler) => Box::pin(exchange.stream(handler, request, admitted)).await,
         };
-        let mut response =
-            response.unwrap_or_else(|error| format.error_response(error.for_caller(&exchange.auth.caller)));
+        let mut response = response
+            .unwrap_or_else(|error| format.error_response(self.service.explain_denial(&exchange.auth.caller, error)));
         if let Some(origin) = unlisted_origin {
             rest::add_cors_headers(response.headers_mut(), origin);
         }
@@ -170,7 +170,7 @@ impl EtcdApi {
         let auth = RequestAuth::for_etcd(caller, call.operation.rule);
         let exchange = Exchange::new(self, call, Format::Grpc, auth, options);
         let response = exchange.unary(handler, Request::new(body.into())).await;
-        response.map_err(|error| error.for_caller(&exchange.auth.caller).into())
+        response.map_err(|error| self.service.explain_denial(&exchange.auth.caller, error).into())
     }
 }
 

@@ -3,19 +3,18 @@
 use super::{GrpcResult, Handlers};
 use crate::auth::Caller;
 use crate::pipeline::{Operation, operation};
+use crate::router::redaction::Redact;
 use crate::service::licence;
 use crate::status::elections;
 use mareedb_api::v1;
 use mareedb_api::v1::cluster_server::Cluster;
 use mareedb_ipc::wire::stable::members::MembersAction;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 #[tonic::async_trait]
 impl Cluster for Handlers {
     async fn status(&self, request: Request<v1::ClusterStatusRequest>) -> GrpcResult<v1::ClusterStatusResponse> {
-        let mut status = self.console.status().await;
-        self.router.redact_boundaries(&super::caller_of(&request), &mut status).await;
-        Ok(Response::new(status))
+        self.redacted(&request, self.console.status().await).await
     }
 
     async fn transfer_leadership(
@@ -58,7 +57,11 @@ impl Cluster for Handlers {
 
     async fn finalize(&self, request: Request<v1::FinalizeRequest>) -> GrpcResult<v1::JobsResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        self.change_members(&caller, &operation::FINALIZE, MembersAction::Finalize, request.timeout_ms).await
+        let started = async {
+            let deadline = self.router.deadline(request.timeout_ms)?;
+            self.services.cluster.finalize(&caller, request.stay_open, deadline).await
+        };
+        self.measure(&operation::FINALIZE, started).await
     }
 
     async fn install_licence(&self, request: Request<v1::InstallLicenceRequest>) -> GrpcResult<v1::Licence> {
@@ -81,8 +84,8 @@ impl Cluster for Handlers {
         self.measure(&operation::DRAIN_NODE, drained).await
     }
 
-    async fn bft(&self, _request: Request<v1::BftRequest>) -> GrpcResult<v1::BftStatus> {
-        Ok(Response::new(crate::service::bft::status(&self.router)?))
+    async fn bft(&self, request: Request<v1::BftRequest>) -> GrpcResult<v1::BftStatus> {
+        self.redacted(&request, crate::service::bft::status(&self.router)?).await
     }
 
     async fn set_guard(&self, request: Request<v1::GuardRequest>) -> GrpcResult<v1::BftStatus> {
@@ -91,13 +94,12 @@ impl Cluster for Handlers {
             .await
     }
 
-    async fn overview(&self, _request: Request<v1::OverviewRequest>) -> GrpcResult<v1::Overview> {
-        Ok(Response::new(self.console.overview()))
+    async fn overview(&self, request: Request<v1::OverviewRequest>) -> GrpcResult<v1::Overview> {
+        self.redacted(&request, self.console.overview()).await
     }
 
     async fn history(&self, request: Request<v1::HistoryRequest>) -> GrpcResult<v1::History> {
-        let history = self.console.history(&request.get_ref().window).await;
-        history.map(Response::new).map_err(Status::from)
+        self.redacted(&request, self.console.history(&request.get_ref().window).await?).await
     }
 
     async fn elections(&self, _request: Request<v1::ElectionsRequest>) -> GrpcResult<v1::ElectionsResponse> {
@@ -110,6 +112,10 @@ impl Cluster for Handlers {
 }
 
 impl Handlers {
+    pub(super) async fn redacted<T: Redact>(&self, request: &Request<impl Sync>, document: T) -> GrpcResult<T> {
+        Ok(Response::new(self.router.redacted(&super::caller_of(request), document).await))
+    }
+
     async fn change_members(
         &self,
         caller: &Caller,

@@ -304,8 +304,8 @@ impl Kv for Handlers {
 
 #[tonic::async_trait]
 impl Node for Handlers {
-    async fn status(&self, _request: Request<v1::NodeStatusRequest>) -> GrpcResult<v1::NodeStatusResponse> {
-        status::node(&self.router, &self.status_pages).map(Response::new).map_err(Status::from)
+    async fn status(&self, request: Request<v1::NodeStatusRequest>) -> GrpcResult<v1::NodeStatusResponse> {
+        self.redacted(&request, status::node(&self.router, &self.status_pages)?).await
     }
 }
 

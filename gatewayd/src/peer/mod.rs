@@ -9,7 +9,9 @@ mod dial;
 pub mod frame;
 
 use crate::limits::pauses::Pauses;
+use crate::tls::{Method, Proven};
 use crate::workers::Workers;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use frame::{Call, Frame, Purpose, Reply};
 use mareedb_ipc::wire::gateway::Target;
@@ -37,7 +39,7 @@ use tokio::time::{Instant, timeout_at};
 const TARGETS_MAX: usize = 256;
 /// Prefix of the rejection sent to a node whose cluster was recovered without it.
 const RECOVERED: &str = "RECOVERED";
-/// Prefix of rejections caused by an invalid or missing certificate.
+/// Prefix of rejections caused by an invalid or missing key or certificate.
 pub(crate) const TLS: &str = "TLS: ";
 /// Maximum number of bytes queued for one stream.
 pub(crate) const QUEUED_BYTES_MAX: usize = 32 << 20;
@@ -89,8 +91,8 @@ struct DialledStream {
 pub(crate) struct LiveStream {
     /// The peer's hello.
     pub(crate) hello: Box<PeerHello>,
-    /// Whether the stream is plaintext.
-    pub(crate) is_plain: bool,
+    /// How the stream was set up.
+    method: Method,
     /// Pending calls by number.
     pub(crate) calls: HashMap<u64, PendingCall>,
 }
@@ -111,8 +113,7 @@ pub(crate) struct SendQueue {
     live: Arc<Mutex<Option<LiveStream>>>,
     /// The reason why the last connection attempt failed, if it did.
     down: Arc<Mutex<Option<DownReason>>>,
-    /// The TLS error of the last attempt. It is `None` if there was none, or if the peer has no TLS and plaintext is
-    /// allowed.
+    /// The TLS error of the last attempt, unless the peer only lacks a method that is optional.
     tls_problem: Arc<Mutex<Option<String>>>,
 }
 
@@ -190,6 +191,23 @@ impl Peers {
         is_recovered.then(|| format!("{RECOVERED}: cluster {theirs} was recovered without this node"))
     }
 
+    /// REC-1: adds to the report of a recovery the reason to believe it, because the lost member may know none of the
+    /// current members.
+    pub(crate) fn with_introduction(&self, reason: String) -> String {
+        match reason.starts_with(RECOVERED) {
+            true => format!("{reason}\n{}", BASE64_STANDARD.encode(self.tls.introduction())),
+            false => reason,
+        }
+    }
+
+    /// Passes the introduction in a rejection on to consensusd, which verifies it.
+    fn pass_on_introduction(&self, reason: &str) {
+        let frame = reason.split_once('\n').and_then(|(_, text)| BASE64_STANDARD.decode(text).ok());
+        if let Some(frame) = frame.filter(|frame| !frame.is_empty()) {
+            self.send_to_consensus(&PeerIn::Introduction(frame.into()), PeerChannel::Peer);
+        }
+    }
+
     /// Waits until consensusd has reported this node's identity.
     pub(crate) async fn wait_for_identity(&self) {
         // The sender lives in `self`.
@@ -226,6 +244,7 @@ impl Peers {
                 let kept = !redial && targets.iter().any(|target| target.addr == *addr && target.node == dialled.node);
                 if !kept {
                     dialled.task.abort();
+                    self.tls.set_dialled(addr, None);
                 }
                 kept
             });
@@ -272,10 +291,11 @@ impl Peers {
 
     /// Sends a consensusd frame to a peer, or reports that it was not sent.
     pub fn send(&self, message: PeerOut, way: PeerChannel) {
-        let PeerOut::Frame { addr, frame } = message;
+        let PeerOut::Frame { addr, is_public, frame } = message;
         let inner = self.inner.lock();
         let dialled = inner.dialled.get(&addr).and_then(|streams| streams.get(&Purpose::from(way)));
-        let is_sent = dialled.is_some_and(|dialled| dialled.queue.push(Frame::Peer(frame)));
+        let is_sent =
+            dialled.is_some_and(|it| it.queue.push(Frame::Peer(frame), |node| is_public || self.tls.is_trusted(node)));
         drop(inner);
         if !is_sent {
             self.send_to_consensus(&PeerIn::Unsent { addr }, way);
@@ -316,7 +336,7 @@ impl Peers {
             }
         });
         let ms = u32::try_from(within.as_millis()).unwrap_or(u32::MAX);
-        if !queue.push(Frame::Call(number, ms, Box::new(call))) {
+        if !queue.push(Frame::Call(number, ms, Box::new(call)), |node| self.tls.is_trusted(node)) {
             return Err(CallError::NotSent);
         }
         let mut until = deadline.min(Instant::now() + within);
@@ -387,17 +407,16 @@ impl Peers {
         members.chain([&identity.name]).find_map(|name| self.tls.node_certificate_problem(certificate, name))
     }
 
-    /// Returns whether a certificate belongs to a member.
-    fn is_member_certificate(&self, certificate: &Certificate) -> bool {
+    /// Returns whether a connection is known to come from a member, or to lead to one.
+    pub(crate) fn is_member(&self, proven: &Proven) -> bool {
         let inner = self.inner.lock();
-        let mut members = inner.targets.iter().filter_map(|target| target.member.as_ref());
-        members.any(|(name, _)| self.tls.node_certificate_problem(certificate, name).is_none())
+        self.tls.is_member(proven, inner.targets.iter().filter_map(|target| Some(&target.member.as_ref()?.0)))
     }
 
-    /// Returns whether to contact a node in plaintext, based on its peer stream.
-    pub(crate) fn is_plain(&self, addr: &str) -> bool {
-        let live = self.queue(addr, Purpose::Peer).and_then(|queue| Some(queue.live.lock().as_ref()?.is_plain));
-        live.unwrap_or(self.tls.node().is_none())
+    /// Returns how to contact a node, based on its peer stream.
+    pub(crate) fn method(&self, addr: &str) -> Method {
+        let live = self.queue(addr, Purpose::Peer).and_then(|queue| Some(queue.live.lock().as_ref()?.method));
+        live.unwrap_or_else(|| self.tls.methods()[0])
     }
 
     /// Number of peers with a live stream.
@@ -412,16 +431,16 @@ impl Peers {
 }
 
 impl SendQueue {
-    /// Queues a frame. Returns `false` if the stream is down or the queue is full.
-    fn push(&self, frame: Frame) -> bool {
-        self.bytes.load(Ordering::Relaxed) <= QUEUED_BYTES_MAX && self.force_push(frame)
+    /// Queues a frame. Returns `false` if the stream is down, the queue is full, or the peer may not receive it.
+    fn push(&self, frame: Frame, may_receive: impl FnOnce(&NodeIdentity) -> bool) -> bool {
+        self.bytes.load(Ordering::Relaxed) <= QUEUED_BYTES_MAX && self.force_push(frame, may_receive)
     }
 
-    /// Queues a frame regardless of the queue limit. Returns `false` if the stream is down.
-    fn force_push(&self, frame: Frame) -> bool {
+    /// Like [`SendQueue::push`], but ignores the queue limit.
+    fn force_push(&self, frame: Frame, may_receive: impl FnOnce(&NodeIdentity) -> bool) -> bool {
         // The lock keeps the stream from being replaced, which resets the queue and its size.
         let live = self.live.lock();
-        if live.is_none() {
+        if !live.as_ref().is_some_and(|live| may_receive(&live.hello.identity)) {
             return false;
         }
         self.bytes.fetch_add(approximate_bytes(&frame), Ordering::Relaxed);

@@ -5,7 +5,7 @@
 //! it arrives, and its response holds capacity until the client has read it.
 
 use super::operation::{Operation, Rule, Shedding};
-use crate::auth::Client;
+use crate::auth::{Client, Locality};
 use crate::limits::memory::{CALL_LEVEL, Class, Reservation, STREAM_LEVEL};
 use crate::limits::requests::{self, CALL_BYTES};
 use crate::router::Router;
@@ -58,11 +58,13 @@ fn check_connection(router: &Router, client: &Client, operation: &Operation) -> 
         client.count_if_plain(&router.peers().tls.plain);
     }
     // BFT-20: otherwise one node could act as a client of all others and issue their approvals.
-    if operation.changes_cluster && !client.is_local && router.is_bft() {
+    // A service on this machine may be a proxy, so it counts only where it needs credentials.
+    let is_remote = || !client.is_local || (client.locality == Locality::Remote && router.is_open());
+    if operation.changes_cluster && router.is_bft() && is_remote() {
         let error = ApiError::new(
             ErrorCode::Forbidden,
-            "the request was not executed: in BFT mode a node accepts administrative commands only from its own \
-             machine",
+            "the request was not executed: in BFT mode a node accepts administrative commands only from the users of \
+             its own machine",
         );
         return Err(error.with_remedy("Log in to that machine and run the command without --endpoint."));
     }
@@ -91,26 +93,10 @@ pub(crate) fn count_rejection(router: &Router, operation: &Operation, code: Erro
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::{Caller, ReadConsistency, Requirement, Transport};
+    use crate::auth::Transport;
     use crate::pipeline::operation;
-    use crate::router::tests::{TestNode, view};
+    use crate::router::tests::TestNode;
     use mareedb_config::Config;
-    use mareedb_ipc::wire::gateway::FromConsensus;
-    use mareedb_ipc::wire::view::ClusterView;
-
-    #[tokio::test]
-    async fn access_3_admission_and_authorization_agree_on_plaintext() {
-        let mut node = TestNode::new(Config::default());
-        node.consensus_sends(&FromConsensus::View(Box::new(ClusterView { has_metadata: false, ..view(1, 1) })));
-        let (router, caller) = (&node.router, Caller::new(Arc::new(Client::local(Transport::Plain)), None));
-        for has_users in [false, true] {
-            router.peers().tls.set_rules(has_users, &[]);
-            assert_eq!(admit(router, &caller.client, &operation::GET, false).is_err(), has_users);
-            let deadline = router.deadline(0).unwrap();
-            let grant = router.allow(&caller, "get", Requirement::AnyKey, ReadConsistency::Local, deadline).await;
-            assert_eq!(grant.is_err(), has_users);
-        }
-    }
 
     #[test]
     fn ram_1_etcd_streams_leave_memory_for_other_calls() {

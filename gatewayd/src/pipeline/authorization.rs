@@ -34,7 +34,7 @@ impl RequestAuth {
         };
         let mut caller = Caller { is_on_etcd_port: protocol == Protocol::Etcd, ..Caller::new(client, credential) };
         let mut call = String::new();
-        if matches!(rule, Rule::Needs(_, Requirement::Privilege(power), _) if !matches!(power, Power::Monitor | Power::Proofs))
+        if matches!(rule, Rule::Needs(_, Requirement::Privilege(power), _) if !matches!(power, Power::Status | Power::Proofs))
         {
             caller.audit_context = Some(Arc::default());
             call = match protocol {

@@ -23,11 +23,12 @@ pub(crate) enum Rule {
 
 const KEYS: Rule = Rule::Needs("keys", Requirement::AnyKey, ReadConsistency::Linearizable);
 /// Any permission is sufficient, because clients use the status to discover the members.
-const STATUS: Rule = Rule::Needs("status", Requirement::AnyPermission, ReadConsistency::Local);
+const STATUS: Rule = Rule::Needs("status", Requirement::Status, ReadConsistency::Local);
 /// Partition boundaries are key prefixes, which not every user may read.
 const PARTITIONS: Rule = Rule::Needs("partitions", Requirement::AnyPrivilege, ReadConsistency::Local);
 const PROOF: Rule = Rule::Needs("proof", Requirement::Privilege(Power::Proofs), ReadConsistency::Local);
-const MONITOR: Rule = Rule::Needs("monitor", Requirement::Privilege(Power::Monitor), ReadConsistency::Local);
+/// The handlers redact what needs the monitor privilege.
+const MONITOR: Rule = Rule::Needs("monitor", Requirement::Privilege(Power::Status), ReadConsistency::Local);
 const STATS: Rule = Rule::Needs("monitor", Requirement::Stats, ReadConsistency::Local);
 const OPERATOR: Rule = Rule::Needs("operator", Requirement::Privilege(Power::Operator), ReadConsistency::Linearizable);
 /// Repair commands use the local policy, because the cluster may have no quorum.

@@ -7,16 +7,15 @@ use super::{App, Context};
 use crate::auth::Caller;
 use crate::pipeline::operation;
 use crate::service::bft;
-use axum::extract::State;
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use mareedb_api::{ApiError, v1};
 
-pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+pub(super) async fn status(Context(app, caller): Context, params: Params) -> Result<Response, Failure> {
     params.finish()?;
-    Ok(json(&bft::status(&app.router)?))
+    Ok(json(&app.router.redacted(&caller, bft::status(&app.router)?).await))
 }
 
 async fn approve(app: &App, caller: &Caller, params: &Params, keys: Vec<Bytes>) -> Result<Response, Failure> {

@@ -1,12 +1,11 @@
 //! Serves the console page and its data.
 
-use super::App;
+use super::Context;
 use super::query::Params;
 use super::reply::{Failure, json};
-use crate::auth::{Caller, ReadConsistency, Requirement};
-use axum::Extension;
+use crate::auth::{ReadConsistency, Requirement};
+use crate::router::redaction::Visibility;
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -68,20 +67,19 @@ pub(super) async fn page(headers: HeaderMap) -> Response {
     response
 }
 
-pub(super) async fn overview(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+pub(super) async fn overview(Context(app, caller): Context, params: Params) -> Result<Response, Failure> {
     params.finish()?;
-    Ok(json(&app.console.overview()))
+    Ok(json(&app.router.redacted(&caller, app.console.overview()).await))
 }
 
-pub(super) async fn history(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+pub(super) async fn history(Context(app, caller): Context, params: Params) -> Result<Response, Failure> {
     let window = params.text("window").unwrap_or_default();
     params.finish()?;
-    Ok(json(&app.console.history(&window).await?))
+    Ok(json(&app.router.redacted(&caller, app.console.history(&window).await?).await))
 }
 
 pub(super) async fn events(
-    State(app): State<App>,
-    Extension(caller): Extension<Caller>,
+    Context(app, caller): Context,
     params: Params,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
@@ -89,20 +87,11 @@ pub(super) async fn events(
     let last = headers.get("last-event-id");
     let last = last.and_then(|id| id.to_str().ok()?.trim().parse().ok());
     // ACCESS-1: the permission is checked again for every event.
-    let events = app.console.events(last).await?.take_while(move |_| {
+    let is_public = app.router.visibility(&caller).await < Visibility::Everything;
+    let need = Requirement::Privilege(if is_public { Power::Status } else { Power::Monitor });
+    let events = app.console.events(last, is_public).await?.take_while(move |_| {
         let (router, caller) = (app.router.clone(), caller.clone());
-        async move {
-            router
-                .allow(
-                    &caller,
-                    "monitor",
-                    Requirement::Privilege(Power::Monitor),
-                    ReadConsistency::Local,
-                    Instant::now(),
-                )
-                .await
-                .is_ok()
-        }
+        async move { router.allow(&caller, "monitor", need, ReadConsistency::Local, Instant::now()).await.is_ok() }
     });
     let headers = [(header::CONTENT_TYPE, "text/event-stream"), (header::CACHE_CONTROL, "no-store")];
     // Prevent proxies such as nginx from buffering the events.

@@ -94,7 +94,10 @@ pub(super) async fn cancel(
 }
 
 pub(super) async fn finalize(Context(app, caller): Context, NoBody(params): NoBody) -> Result<Response, Failure> {
-    change(&app, &caller, &operation::FINALIZE, params, MembersAction::Finalize).await
+    let (stay_open, deadline) = (params.flag("stay_open")?, app.router.deadline(params.timeout_ms())?);
+    params.finish()?;
+    let started = app.services.cluster.finalize(&caller, stay_open, deadline);
+    Ok(json(&Jobs::from(&app.measure_call(&operation::FINALIZE, started).await?)))
 }
 
 /// Installs a licence. The request body is the unmodified licence file.

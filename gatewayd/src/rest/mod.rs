@@ -26,7 +26,9 @@ pub(crate) use crate::limits::offloading::convert;
 pub(crate) use body::expects_continue;
 pub(crate) use dispatch::RestApi;
 pub(crate) use metrics_page::text::Text;
-pub(crate) use origin::{add_cors_headers, allowed_origin, preflight_response, screen_origin};
+pub(crate) use origin::{
+    add_cors_headers, allowed_origin, is_proxy_header, is_relayed, preflight_response, screen_origin,
+};
 
 use crate::auth::Caller;
 use crate::console::Console;

@@ -6,6 +6,7 @@
 
 use crate::router::Router;
 use axum::extract::Request;
+use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use mareedb_api::{
@@ -105,12 +106,40 @@ fn may_be_dns_rebinding(router: &Router, method: &Method, headers: &HeaderMap) -
     let Some(host) = origin.as_ref().filter(|it| it.scheme_str() != Some("https")).and_then(Uri::host) else {
         return false;
     };
-    let (name, machine) =
-        (router.view().map(|view| view.me.name.clone()), nix::unistd::gethostname().unwrap_or_default());
-    let own = [Some("localhost"), name.as_deref(), router.config.server.advertise_addr.as_deref(), machine.to_str()];
-    planted!(AnyHostName => return false);
-    host.trim_matches(['[', ']']).parse::<IpAddr>().is_err()
-        && !own.into_iter().flatten().any(|own| own.eq_ignore_ascii_case(host))
+    !is_own_host(router, host)
+}
+
+/// Returns whether a host is an IP address or a name of this node, so that no other site controls where it leads.
+fn is_own_host(router: &Router, host: &str) -> bool {
+    planted!(AnyHostName => return true);
+    let is = |own: &str| own.eq_ignore_ascii_case(host);
+    host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+        || is("localhost")
+        || router.config.server.advertise_addr.iter().any(|own| is(own))
+        || router.view().is_some_and(|view| is(&view.me.name))
+        || nix::unistd::gethostname().is_ok_and(|machine| machine.to_str().is_some_and(is))
+}
+
+/// Returns whether a header shows that a request has passed a proxy.
+pub(crate) fn is_proxy_header(name: &[u8]) -> bool {
+    matches!(name, b"forwarded" | b"via" | b"x-real-ip") || name.starts_with(b"x-forwarded-")
+}
+
+/// ACCESS-14: returns whether a program on this machine has sent a request for someone else, as a proxy or as a browser
+/// that shows another site.
+pub(crate) fn is_relayed<B>(router: &Router, request: &axum::http::Request<B>) -> bool {
+    let headers = request.headers();
+    let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
+    let host = request.uri().authority().map(Authority::as_str).or_else(|| text(header::HOST));
+    // A page cannot send gRPC's content type without `Origin`, and gRPC clients put any name into the authority.
+    let is_grpc = text(header::CONTENT_TYPE).is_some_and(|kind| kind.starts_with("application/grpc"))
+        && request.method() == Method::POST
+        && !headers.contains_key(header::ORIGIN);
+    let is_foreign = |host: &str| !host.parse().is_ok_and(|host: Authority| is_own_host(router, host.host()));
+    planted!(RelayedRequestsTrusted => return false);
+    headers.keys().any(|name| is_proxy_header(name.as_ref()))
+        || text(header::ORIGIN).is_some_and(|origin| origin.split_once("://").map(|(_, host)| host) != host)
+        || (!is_grpc && host.is_some_and(is_foreign))
 }
 
 fn forbidden(headers: &HeaderMap) -> ApiError {

@@ -2,7 +2,7 @@
 
 use super::query::Params;
 use super::reply::{Failure, json};
-use super::{App, body, failure, metrics_page};
+use super::{App, Context, body, failure, metrics_page};
 use crate::pipeline::operation;
 use crate::status;
 use axum::body::Body;
@@ -11,14 +11,9 @@ use axum::response::{IntoResponse, Response};
 use mareedb_api::rest::{ClusterStatus, Elections, FullNodeStatus, TransferAnswer};
 use mareedb_api::{ApiError, ErrorCode};
 
-pub(super) async fn cluster(
-    State(app): State<App>,
-    caller: axum::Extension<crate::auth::Caller>,
-    params: Params,
-) -> Result<Response, Failure> {
+pub(super) async fn cluster(Context(app, caller): Context, params: Params) -> Result<Response, Failure> {
     params.finish()?;
-    let mut status = app.console.status().await;
-    app.router.redact_boundaries(&caller, &mut status).await;
+    let status = app.router.redacted(&caller, app.console.status().await).await;
     let document = ClusterStatus::from_proto(&status, params.encoding())
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
     Ok(json(&document))
@@ -43,9 +38,9 @@ pub(super) async fn transfer(State(app): State<App>, params: Params, body: Body)
     Ok(json(&TransferAnswer { leader }))
 }
 
-pub(super) async fn node(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+pub(super) async fn node(Context(app, caller): Context, params: Params) -> Result<Response, Failure> {
     params.finish()?;
-    let status = status::node(&app.router, &app.status_pages)?;
+    let status = app.router.redacted(&caller, status::node(&app.router, &app.status_pages)?).await;
     Ok(json(&FullNodeStatus::from(&status)))
 }
 

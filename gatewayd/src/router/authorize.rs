@@ -5,8 +5,9 @@
 
 use super::Router;
 use crate::auth::audit::{Entry, Event, Subject};
+use crate::auth::caller::TOKEN_ID_DIGITS;
 use crate::auth::{
-    Caller, Client, Grant, Keys, Marker, Policy, ReadConsistency, Requirement, Space, Transport, unauthenticated,
+    Caller, Client, Grant, Keys, Locality, Policy, ReadConsistency, Requirement, Space, Transport, unauthenticated,
 };
 use crate::text::sanitize;
 use bytes::Bytes;
@@ -31,6 +32,8 @@ use tokio::time::Instant;
 /// A read that takes longer is checked again even if the policy has not changed, because its token or certificate may
 /// have expired.
 const LONG_WAIT: Duration = Duration::from_millis(100);
+/// The command that a rejection names.
+pub(crate) const CREDENTIALS_COMMAND: &str = "maree-db-cli user credentials NAME";
 /// No key is empty, so no key sorts before this one.
 const FIRST_KEY: Bytes = Bytes::from_static(b"\0");
 
@@ -259,11 +262,14 @@ impl Router {
         policy: &Policy,
         by_credentials: bool,
     ) -> Result<Arc<Grant>, ApiError> {
-        let mut named = None;
+        let (mut named, mut registered) = (None, None);
         if let Some(certificate) = &caller.client.certificate {
             // SEC-7
             if certificate.fingerprints().any(|it| policy.document.refused_certificates.contains(it)) {
                 return Err(unauthenticated("the certificate is on the cluster's revocation list"));
+            }
+            if certificate.is_credential && caller.credential.is_none() {
+                registered = Some(&certificate.fingerprint);
             }
             // As in etcd, a token overrides a common name. Clients such as Patroni send both, for different names.
             let common_name = certificate.user_by_common_name().filter(|_| caller.credential.is_none());
@@ -276,8 +282,18 @@ impl Router {
         // As in etcd, a certificate need not name a user before the etcd accounts are enabled.
         let by_credentials = by_credentials && (!policy.is_etcd_accounts || caller.has_token());
         if policy.mode == AuthMode::Off && !by_credentials {
-            return Ok(policy.anonymous.clone());
+            return Ok(policy.without_credentials(caller).clone());
         }
+        if let Some(fingerprint) = registered {
+            return policy.grant_of_token(&fingerprint[..TOKEN_ID_DIGITS], fingerprint, "client certificate").cloned();
+        }
+        // As with etcd's `--client-cert-auth`, the operator's CA decides who may use the etcd keys.
+        let is_etcd_client = policy.trusts_machine()
+            && caller
+                .client
+                .certificate
+                .as_ref()
+                .is_some_and(|it| it.is_from_etcd_ca && it.expires_unix_s >= wall_ms() / 1_000);
         let by_header = match &caller.credential {
             Some(credential) => Some(self.access.authenticate(caller, credential, policy).await?),
             None => None,
@@ -294,6 +310,7 @@ impl Router {
             (_, Some(grant)) => Ok(grant.clone()),
             (Some((name, _)), None) => match policy.user(name) {
                 Some((_, grant)) => Ok(grant.clone()),
+                None if is_etcd_client => Ok(Grant::of_etcd_client()),
                 None => {
                     let name = sanitize(name);
                     Err(unauthenticated(format!("the certificate belongs to {name}, but no such user exists"))
@@ -302,50 +319,55 @@ impl Router {
                         )))
                 }
             },
-            (None, None) => Ok(policy.anonymous.clone()),
+            (None, None) if is_etcd_client => Ok(Grant::of_etcd_client()),
+            (None, None) => Ok(policy.without_credentials(caller).clone()),
         }
     }
 
-    pub(crate) async fn policy_for(
+    /// Returns a caller's permissions under the current policy, for which it may have to wait.
+    async fn current_grant(
         &self,
+        caller: &Caller,
         need: Requirement<'_>,
         fresh: ReadConsistency,
         deadline: Instant,
-    ) -> Result<Arc<Policy>, ApiError> {
-        if let Some(policy) = self.access.policy(fresh) {
-            return Ok(policy);
-        }
-        // If TLS is required, authentication may have been enabled while this node was down. The status is always
-        // available on the admin socket.
-        let may_be_open = need.is_status() && self.config.tls.mode != TlsMode::Required;
-        match self.access.marker.get().filter(|_| may_be_open) {
-            Some(Marker::NoUsers) => Ok(Policy::none()),
-            Some(Marker::Missing(until)) => {
-                Ok(Box::pin(self.await_policy(fresh, *until)).await.unwrap_or_else(|_| Policy::none()))
+    ) -> Result<Arc<Grant>, ApiError> {
+        // No policy can keep the owner of the machine from its files, so this one need not be the latest.
+        let is_owner =
+            |policy: &Arc<Policy>| policy.trusts_machine() && caller.locality == Locality::Owner && caller.is_unnamed();
+        let known = self.access.policy(fresh).or_else(|| self.access.policy(ReadConsistency::Local).filter(is_owner));
+        let policy = match known {
+            Some(policy) => policy,
+            // Boxed, because this is rare and would make the future of every request larger.
+            None if let Some(grant) = Box::pin(self.access.provisional_grant(caller, need, deadline)).await => {
+                return Ok(grant);
             }
-            Some(Marker::Users) | None => Box::pin(self.await_policy(fresh, deadline)).await,
-        }
+            None => {
+                let local = Box::pin(self.await_policy(ReadConsistency::Local, deadline));
+                let local = if caller.locality == Locality::Owner { local.await.ok().filter(is_owner) } else { None };
+                match local {
+                    Some(policy) => policy,
+                    None => Box::pin(self.await_policy(fresh, deadline)).await?,
+                }
+            }
+        };
+        let by_credentials = matches!(need, Requirement::Privilege(Power::Admin) | Requirement::Nothing);
+        self.grant_of(caller, &policy, by_credentials).await
+    }
+
+    /// Returns whether anonymous clients may write all keys.
+    pub(crate) fn is_open(&self) -> bool {
+        self.access.policy(ReadConsistency::Local).is_some_and(|policy| policy.is_open())
     }
 
     /// Returns whether this node rejects plaintext clients.
     pub(crate) fn requires_tls(&self) -> bool {
-        let view = || self.calls.last_complete_view().or_else(|| self.view());
-        self.peers().tls.is_required_of_clients(|| view().is_some_and(|view| view.members.len() > 1))
+        self.config.tls.mode == TlsMode::Required
     }
 
-    /// ACCESS-3: rejects a plaintext client if this node requires TLS. The answer depends on the policy, so a request
-    /// that may have waited for the policy is checked again.
+    /// Rejects a plaintext client if this node requires TLS.
     pub(crate) fn check_transport(&self, client: &Client) -> Result<(), ApiError> {
         if client.transport == Transport::Plain && self.requires_tls() { Err(crate::tls::needs_tls()) } else { Ok(()) }
-    }
-
-    fn is_member(&self, caller: &Caller) -> bool {
-        let (Some(view), Some(certificate), Transport::Node) =
-            (self.view(), &caller.client.certificate, caller.client.transport)
-        else {
-            return false;
-        };
-        view.members.iter().any(|member| self.peers().tls.node_certificate_problem(certificate, &member.name).is_none())
     }
 
     /// ACCESS-1: returns the caller's permissions if they cover `need`, and logs the denial otherwise. A streamed
@@ -363,15 +385,15 @@ impl Router {
         let grant = match caller.client.transport {
             Transport::Internal => return Ok(Grant::everything()),
             _ if is_socket => Ok(Grant::socket()),
-            Transport::Node if need == Requirement::Stats && self.is_member(caller) => {
+            Transport::Node if need == Requirement::Stats && self.peers().is_member(&caller.client.proven()) => {
                 return Ok(Grant::socket());
             }
-            _ => {
-                let policy = self.policy_for(need, fresh, deadline).await?;
-                self.check_transport(&caller.client)?;
-                let by_credentials = matches!(need, Requirement::Privilege(Power::Admin) | Requirement::Nothing);
-                self.grant_of(caller, &policy, by_credentials).await
-            }
+            _ => match self.current_grant(caller, need, fresh, deadline).await {
+                Err(error) if !matches!(error.code, ErrorCode::Unauthenticated | ErrorCode::Overloaded) => {
+                    return Err(error);
+                }
+                grant => grant,
+            },
         };
         self.require(caller, call, need, grant)
     }
@@ -393,27 +415,6 @@ impl Router {
         }
     }
 
-    /// Redacts partition boundaries from a status unless the caller may list partitions, because boundaries reveal key
-    /// prefixes.
-    pub(crate) async fn redact_boundaries(&self, caller: &Caller, status: &mut mareedb_api::v1::ClusterStatusResponse) {
-        let has_boundaries = status.groups.iter().any(|group| !group.start.is_empty());
-        if !has_boundaries || matches!(caller.client.transport, Transport::Internal | Transport::Socket) {
-            return;
-        }
-        if let Some(policy) = self.access.policy(ReadConsistency::Local)
-            && self
-                .grant_of(caller, &policy, false)
-                .await
-                .is_ok_and(|grant| grant.missing_permission(Requirement::AnyPrivilege).is_none())
-        {
-            return;
-        }
-        // Report an empty range so that clients do not route to any leader.
-        for group in status.groups.iter_mut().filter(|group| group.id != 0) {
-            (group.start, group.end) = ("?".into(), "?".into());
-        }
-    }
-
     /// Logs a denial and returns the error for a caller who may not perform `action`.
     pub(crate) fn deny(&self, caller: &Caller, grant: &Grant, call: &str, action: &str) -> ApiError {
         let error = match grant.user.as_str() {
@@ -423,13 +424,11 @@ impl Router {
             }
             // A client may show only the message, without the remedy.
             "" => unauthenticated(format!(
-                "credentials are needed to {action}: a token, a password or a \
-                 user's certificate (docs/users.md)"
+                "credentials are needed to {action}. To create them, run as root on a node: {CREDENTIALS_COMMAND}"
             ))
             .with_remedy(
-                "Send an Authorization header, or run maree-db-cli with MAREEDB_TOKEN, --login or --cert. Admin \
-                 commands need none when run as root on a node's machine without --endpoint. Add --config if the \
-                 node does not use the default configuration file.",
+                "Add the permissions that the client needs, such as --write PREFIX, and save the output as the \
+                 client's ~/.config/mareedb/credentials.toml. See docs/users.md for other clients.",
             ),
             user => ApiError::new(ErrorCode::PermissionDenied, format!("{user} may not {action}")),
         };
@@ -469,7 +468,7 @@ impl Router {
         Ok(grant)
     }
 
-    /// Records a caller that would be denied after `auth close`.
+    /// Records a caller that would be denied once the cluster is closed.
     pub(crate) fn count_anonymous(&self, caller: &Caller, grant: &Grant, call: &str) {
         if let Some(address) = caller.client.address.filter(|_| grant.is_counted) {
             self.access.anonymous.count(address, call);

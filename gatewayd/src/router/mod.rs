@@ -24,6 +24,7 @@ mod put_back;
 mod read;
 mod read_closed;
 mod read_index;
+pub(crate) mod redaction;
 mod scan;
 mod shared_leases;
 mod stale_snapshot;
@@ -34,7 +35,7 @@ pub(crate) mod trace;
 mod two_phase;
 mod write;
 
-pub(crate) use authorize::{Authorized, KeyRequest, ReadKey};
+pub(crate) use authorize::{Authorized, CREDENTIALS_COMMAND, KeyRequest, ReadKey};
 pub(crate) use await_data::{awaiting_data, awaiting_native_data};
 pub(crate) use disk_space::{WriteKind, is_low_disk};
 pub(crate) use errors::{as_latest_read_error, as_read_error, lease_unknown, local_query_error, restoring};

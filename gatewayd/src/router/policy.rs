@@ -5,19 +5,19 @@ use super::errors::{consensus_error, read_error};
 use super::{AttemptError, BUSY_RETRY_DELAY, Leader, RETRY_DELAY, Router};
 use crate::auth::{Policy, ReadConsistency};
 use crate::peer::frame::{Call, Reply};
+use crate::tls::{Order, own_names};
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_config::TlsMode;
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadRequest, ReadResponse};
-use mareedb_ipc::wire::stable::members::POLICY_RECORD_KEY;
+use mareedb_ipc::wire::stable::members::{CLUSTER_RECORD_KEY, POLICY_RECORD_KEY};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, decode_first};
+use mareedb_planted::planted;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Interval for polling the leader if the cluster may have users. The local metadata records are not enough, because a
-/// stalled disk freezes them.
+/// Interval for polling the leader. The local metadata records are not enough, because a stalled disk freezes them.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Router {
@@ -48,9 +48,17 @@ impl Router {
         if self.is_bft() {
             return Ok(self.await_policy(ReadConsistency::Local, deadline).await?.encoded.clone());
         }
-        let query = Query::Get { key: POLICY_RECORD_KEY.into(), revision: None };
-        let requested_at = Instant::now();
-        let record = self.read_metadata(query, deadline).await?.items.pop();
+        let (start, end) = (POLICY_RECORD_KEY.into(), mareedb_api::keys::next_key(CLUSTER_RECORD_KEY.as_bytes()));
+        let query = Query::Range { start, end, limit: 1, max_bytes: 1 << 20, revision: None, keys_only: false };
+        let (requested_at, record) = loop {
+            let requested_at = Instant::now();
+            // ACCESS-13: a cluster has no policy only if it has its other records.
+            match self.read_metadata(query.clone(), deadline).await?.items.pop() {
+                Some(first) => break (requested_at, Some(first).filter(|it| it.key == POLICY_RECORD_KEY)),
+                None if requested_at >= deadline => return Err(self.not_ready()),
+                None => self.wait_to_retry(RETRY_DELAY, deadline).await,
+            }
+        };
         // A malformed record is passed on as is, and yields an invalid policy.
         let policy = record.map(|record| {
             decode_first::<(u8, Bytes)>(&record.value).map_or(record.value.clone(), |((_, policy), _)| policy)
@@ -93,40 +101,26 @@ impl Router {
     }
 
     pub(super) async fn follow_views(&self) {
-        let (mut views, mut policies) = (self.calls.watch_view(), self.access.subscribe());
+        let mut views = self.calls.watch_view();
         loop {
             let view = views.borrow_and_update().clone();
             if let Some(view) = view {
                 match &view.access {
                     Some(policy) => self.offer_policy(policy),
-                    None if view.forming.is_some() && !self.is_bft() => self.offer_policy(&Bytes::new()),
+                    None if view.forming.is_some() => {
+                        planted!(UnknownPolicyOpen => self.offer_policy(&Bytes::new()));
+                        self.access.set_forming();
+                    }
                     None => {}
                 }
-                // Until the metadata records are read, the view lists only the initial members.
-                let (is_read, has_others) = (view.access.is_some(), view.members.len() > 1);
-                let policy = self.access.policy(ReadConsistency::Local);
-                let has_users = policy.is_some_and(|policy| policy.is_used() || policy.document.etcd.is_some());
-                let mode = self.config.tls.mode;
-                let may_have_users = has_users || mode == TlsMode::Required;
-                self.access.set_may_change_elsewhere(may_have_users && !view.is_alone() && !self.is_bft());
-                // Without TLS, only a single-node cluster can have users (ACCESS-3). In BFT mode each node has its own
-                // users. ACCESS-2: the etcd accounts need no TLS, and the records of a member that has just started or
-                // joined may predate them.
-                let is_open = mode == TlsMode::Off && !has_users && !self.config.etcd.enabled;
-                let has_none = is_open && ((is_read && has_others) || view.forming.is_some());
-                if (if self.is_bft() { is_read } else { has_none })
-                    && self.access.policy(ReadConsistency::Linearizable).is_none()
+                // In BFT mode, each node has its own users.
+                self.access.set_may_change_elsewhere(!view.is_alone() && !self.is_bft());
+                if self.is_bft() && view.access.is_some() && self.access.policy(ReadConsistency::Linearizable).is_none()
                 {
                     self.access.confirm(Instant::now());
                 }
             }
-            // The leader may report the first account before the local records have it.
-            let changed = tokio::select! {
-                biased;
-                changed = views.changed() => changed,
-                changed = policies.changed() => changed,
-            };
-            if changed.is_err() {
+            if views.changed().await.is_err() {
                 return;
             }
         }
@@ -154,6 +148,12 @@ impl Router {
         tokio::join!(biased; self.follow_views(), self.follow_leader());
     }
 
+    /// Issues this node's certificate from the CA in `policy`, if that is due.
+    pub(crate) fn renew_certificate(&self, policy: Option<&Policy>, is_settled: bool) {
+        let authority = policy.and_then(|policy| policy.private.authority());
+        self.peers().tls.renew(Order { authority, names: own_names(&self.config) }, is_settled);
+    }
+
     /// Installs an encoded policy if it is newer than the current one.
     pub fn offer_policy(&self, encoded: &bytes::Bytes) {
         let current = || self.access.policy(ReadConsistency::Local);
@@ -166,7 +166,10 @@ impl Router {
         if current().is_some_and(|current| current.document.number >= policy.document.number) {
             return;
         }
-        self.peers().tls.set_rules(policy.is_used(), &policy.document.refused_certificates);
+        // A policy with a CA is from after the upgrade, even if this node has yet to learn of that.
+        let has_users = policy.is_used() && !policy.trusts_machine() && policy.private.authority().is_none();
+        self.peers().tls.set_rules(has_users, &policy.document.refused_certificates);
+        self.renew_certificate(Some(&policy), true);
         self.access.set_policy(policy);
     }
 }

@@ -8,7 +8,6 @@ use crate::limits::ledger::FULL;
 use crate::limits::memory::{Budget, Class, Holder, Reservation};
 use crate::limits::responses::Watchdog;
 use crate::router::Router;
-use mareedb_config::TlsMode;
 use mareedb_planted::planted;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -60,7 +59,7 @@ impl ConnectionLimits {
         let slots = usize::try_from(router.config.limits.connections_max).unwrap_or(usize::MAX);
         Arc::new(ConnectionLimits {
             budget: router.memory.clone(),
-            setup_bytes: HTTP1_BYTES + if router.config.tls.mode == TlsMode::Off { 0 } else { TLS_BYTES },
+            setup_bytes: HTTP1_BYTES + TLS_BYTES,
             slots: Arc::new(Semaphore::new(slots.min(Semaphore::MAX_PERMITS))),
             unreserved: Arc::new(Semaphore::new(UNRESERVED_MAX)),
             next_warning: Mutex::new(Instant::now()),

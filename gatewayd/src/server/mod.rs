@@ -8,6 +8,7 @@ mod context;
 pub mod fast_path;
 mod first_window;
 mod http2;
+mod local_user;
 pub mod middleware;
 mod peer;
 mod serving;
@@ -17,7 +18,7 @@ pub mod websocket;
 
 pub use context::{ServerContext, watch_blocked};
 
-use crate::auth::{Client, Transport};
+use crate::auth::{Client, Locality, Transport};
 use crate::limits::pauses::{self, AcceptQueue};
 use crate::limits::responses::Watchdog;
 use crate::peer::frame::MAGIC;
@@ -26,7 +27,6 @@ use crate::workers::MovableStream;
 use client_stream::ClientStream;
 use connections::{ClientSlot, ConnectionLimits, PROBE_LIMIT, Setup};
 use fast_path::{ClientSocket, relay};
-use mareedb_config::TlsMode;
 use mareedb_planted::planted;
 use middleware::Gate;
 use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt};
@@ -144,16 +144,24 @@ async fn open(
 ) -> io::Result<Option<(Socket, Client, Vec<u8>)>> {
     let tcp = stream.get()?;
     let (tls, from) = (&context.peers.tls, tcp.peer_addr()?.ip().to_canonical());
-    let mut client = Client { address: Some(from), is_local: is_local(tcp), ..Client::local(Transport::Plain) };
+    let mut client = Client { address: Some(from), is_local: is_local(tcp), ..Client::remote(Transport::Plain) };
+    if client.is_local {
+        client.uid = local_user::owner(tcp.peer_addr()?, tcp.local_addr()?).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot identify a local client, which therefore needs credentials");
+            None
+        });
+        client.locality = client.uid.map_or(Locality::Remote, |uid| local_user::locality(&context.router.config, uid));
+    }
     let mut first = [0];
-    let mut socket: Socket = if tls.mode() != TlsMode::Off && tcp.peek(&mut first).await? > 0 && first == [HANDSHAKE] {
+    let mut socket: Socket = if tcp.peek(&mut first).await? > 0 && first == [HANDSHAKE] {
         let secured = tls.accept(stream, from, port == Port::Etcd).await.inspect_err(|error| {
-            if let Some(reason) = mareedb_tls::tls_error(error) {
+            let is_fault = |error: &&_| **error != mareedb_tls::rustls::Error::NoApplicationProtocol;
+            if let Some(reason) = mareedb_tls::tls_error(error).filter(is_fault) {
                 context.router.audit.handshake_failed(from, &mareedb_tls::explain(reason));
             }
         })?;
         client.transport = if secured.is_node { Transport::Node } else { Transport::Tls };
-        client.certificate = secured.certificate;
+        (client.certificate, client.node_key) = (secured.proven.certificate, secured.proven.key);
         secured.socket
     } else {
         Box::new(stream)

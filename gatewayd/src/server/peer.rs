@@ -57,21 +57,8 @@ pub(crate) async fn serve(
         return Err(io::Error::other("a peer stream must start with a hello"));
     };
     let (purpose, hello) = *open;
-    let certificate = client.certificate.as_ref();
-    let tls_problem = match (client.transport, certificate) {
-        (Transport::Node, Some(certificate)) => peers.tls.node_certificate_problem(certificate, &hello.identity.name),
-        (Transport::Plain, _) => peers
-            .tls
-            .required_reason()
-            .map(|reason| format!("the dialled node does not accept plaintext peer connections: {reason}")),
-        // SEC-4: only a node certificate identifies a peer.
-        _ => Some("a peer connection requires a node certificate".into()),
-    };
-    if let Some(reason) = tls_problem {
-        router.audit.peer_rejected(from, &format!("{}: {TLS}{reason}", hello.identity.name));
-        return framed.send(Frame::Reject(format!("{TLS}{reason}"))).await;
-    }
-    let _plain = certificate.is_none().then(|| peers.tls.plain.open(PlaintextKind::Peer, from));
+    let proven = client.proven();
+    let certificate = proven.certificate.as_ref();
     // The port was listening before this process started, and consensusd may not have reported this node's identity
     // yet. A rejection would look like a cluster mismatch and make the peer back off for longer.
     let _ = timeout(HELLO_LIMIT, peers.wait_for_identity()).await;
@@ -79,8 +66,13 @@ pub(crate) async fn serve(
     let Some(own_hello) = peers.hello(hello.identity.id) else {
         return Err(io::Error::other("consensusd has not reported this node's identity yet"));
     };
-    let recovered = peers.recovered_without(&hello);
-    if let Some(reason) = recovered.or_else(|| rejection(&own_hello.identity, &hello)) {
+    let tls_problem = || match client.transport {
+        Transport::Node | Transport::Plain => peers.tls.peer_problem(&hello.identity, &proven),
+        // SEC-4: a client's certificate does not identify a peer.
+        _ => Some("a peer connection requires a node's key or certificate".into()),
+    };
+    let reason = peers.recovered_without(&hello).or_else(|| rejection(&own_hello.identity, &hello));
+    if let Some(reason) = reason.or_else(|| tls_problem().map(|reason| format!("{TLS}{reason}"))) {
         if peers.should_log_rejection(&hello.identity.addr, &reason) {
             router.audit.peer_rejected(from, &format!("{}: {reason}", hello.identity.name));
             tracing::warn!(
@@ -90,8 +82,10 @@ pub(crate) async fn serve(
                 "rejected a peer connection; its retries are not logged for an hour"
             );
         }
-        return framed.send(Frame::Reject(reason)).await;
+        return framed.send(Frame::Reject(peers.with_introduction(reason))).await;
     }
+    let _plain = (client.transport == Transport::Plain).then(|| peers.tls.plain.open(PlaintextKind::Peer, from));
+    let identity = hello.identity.clone();
     // Take the timestamp before accepting the peer, so that all of its calls are newer.
     let connected_at = router.pauses.connected_now();
     framed.send(Frame::Accept(Box::new(own_hello))).await?;
@@ -117,6 +111,7 @@ pub(crate) async fn serve(
         // FORM-2: the peer reconnects and learns the new identity, which may belong to a different cluster.
         _ = identities.changed() => Ok(()),
         () = peers.tls.outdated(renewals, certificate) => Ok(()),
+        () = peers.tls.distrusted(&identity, &proven) => Ok(()),
     }
 }
 
@@ -182,13 +177,13 @@ impl ReplyBacklog {
 }
 
 /// Returns the rejection for a call that the peer may not make, or `None` if the call is allowed (SEC-4). Membership
-/// must be checked because a removed node still has its certificate.
+/// must be checked because a removed node still has its key.
 fn deny_call(router: &Router, (caller, has_tls): (&NodeIdentity, bool), call: &Call) -> Option<Reply> {
     let is_member = router.view().is_some_and(|view| {
         let member = caller.id.filter(|id| Some(*id) != view.me.id).and_then(|id| view.member(id));
         caller.cluster == view.me.cluster && member.is_some_and(|member| member.name == caller.name)
-    });
-    // ACCESS-3: policy changes require TLS, except for those that any etcd client may make (ACCESS-11).
+    }) && router.peers().tls.is_trusted(caller);
+    // ACCESS-3: only an authenticated peer may change the policy, except as any etcd client may (ACCESS-11).
     let needs_tls = || match call {
         Call::Members(MembersRequest { action: MembersAction::SetPolicy { policy: next, .. }, .. }) => {
             let current = router.access.policy(ReadConsistency::Local);
@@ -196,7 +191,7 @@ fn deny_call(router: &Router, (caller, has_tls): (&NodeIdentity, bool), call: &C
         }
         _ => false,
     };
-    if is_member && (has_tls || !needs_tls()) {
+    if is_member && (has_tls || !router.peers().tls.is_upgrading() || !needs_tls()) {
         return None;
     }
     // Reply as if not ready, because this node may be about to learn that the caller is a member.
@@ -222,7 +217,7 @@ fn deny_call(router: &Router, (caller, has_tls): (&NodeIdentity, bool), call: &C
     })
 }
 
-/// Serves forwarded calls. `caller` holds the peer's identity and whether its stream uses TLS.
+/// Serves forwarded calls. `caller` holds the peer's identity and whether it has a certificate.
 async fn serve_calls(
     router: Arc<Router>,
     connected_at: ConnectedAt,

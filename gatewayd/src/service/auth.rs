@@ -1,8 +1,9 @@
 //! User management for REST and gRPC, and the backup and restore of the auth policy.
 
-use crate::auth::caller::{TOKEN_PREFIX, token_hash};
+use crate::auth::caller::{TOKEN_ID_DIGITS, TOKEN_PREFIX, token_hash};
 use crate::auth::password::{PASSWORD_BYTES, random};
 use crate::auth::policy::{is_used, mode_of};
+use crate::auth::private::Rotation;
 use crate::auth::{Caller, Policy, ReadConsistency, Requirement, Secrets, Transport, apply, etcd_accounts};
 use crate::router::Router;
 use crate::service::cluster::{ClusterAdmin, precondition};
@@ -35,9 +36,15 @@ type Member = (String, Option<v1::Security>, Vec<v1::AnonymousCaller>);
 /// Computes the next policy from the current one, and describes the difference for the audit log.
 type PolicyEdit<'a, E> = &'a (dyn Fn(&v1::Policy) -> Result<(v1::Policy, String), E> + Sync);
 
+/// Whether a policy has users or other settings that a restore must not replace.
+fn has_own_users(policy: &v1::Policy) -> bool {
+    let restricts_logins = policy.local.is_some() && policy.local != Policy::initial().document.local;
+    is_used(policy) || etcd_accounts::are_enabled(policy) || restricts_logins
+}
+
 /// Whether a policy restricts any client, so that a backup must include it.
 fn protects_keys(policy: &v1::Policy) -> bool {
-    is_used(policy) || etcd_accounts::are_enabled(policy)
+    has_own_users(policy) || mode_of(policy) == AuthMode::Closed
 }
 
 /// Returns the cluster's users and those of the etcd accounts.
@@ -61,6 +68,13 @@ fn edited<E: From<ApiError>>(
         return Err(precondition("the cluster's users were changed concurrently", "Try again.").into());
     }
     Ok((next, description))
+}
+
+fn not_finalized() -> ApiError {
+    precondition(
+        "the members do not authenticate each other until their upgrade is finalized; nothing was changed",
+        "Upgrade all nodes, and run: maree-db-cli cluster finalize --stay-open",
+    )
 }
 
 /// Manages users, roles and tokens.
@@ -91,10 +105,13 @@ impl AuthService {
         all
     }
 
-    /// Checks that all members require TLS, because authentication is useless while anyone can impersonate a node
-    /// (ACCESS-3). In BFT mode only the local setting counts, because other nodes are untrusted and each has its own
-    /// users.
+    /// Checks that the members authenticate each other, because users are useless while anyone can impersonate a node
+    /// (ACCESS-3). During an upgrade, that needs certificates. In BFT mode only the local setting counts, because other
+    /// nodes are untrusted and each has its own users.
     async fn require_tls(&self, deadline: Instant) -> Result<(), ApiError> {
+        if !self.router.peers().tls.is_upgrading() {
+            return Ok(());
+        }
         let view = if self.router.is_bft() { None } else { Some(self.router.await_metadata(deadline).await?) };
         let is_alone = view.as_ref().is_some_and(|view| view.is_alone());
         let mut members = self.members_security(false).await;
@@ -112,15 +129,19 @@ impl AuthService {
         if is_alone || members.is_empty() {
             return Ok(());
         }
-        let describe = |(name, security, _): &Member| match security {
-            Some(security) => format!("{name} has {}", security.tls_mode),
-            None => format!("{name} did not report its mode"),
-        };
-        let details = members.iter().map(describe).collect::<Vec<_>>().join(", ");
-        Err(precondition(
-            format!("authentication needs tls.mode = \"required\" on all members: {details}"),
-            "Nothing was changed. Follow docs/tls.md to require TLS.",
-        ))
+        Err(not_finalized())
+    }
+
+    /// Returns whether the policy may use what release 0.4 does not know. If that `is_needed`, this waits briefly for an
+    /// upgrade that the leader has just finalized.
+    async fn is_finalized(&self, is_needed: bool, deadline: Instant) -> Result<bool, ApiError> {
+        let tls = &self.router.peers().tls;
+        if is_needed && !self.router.is_bft() {
+            timeout_at(deadline.min(Instant::now() + PROPAGATION.0), tls.upgraded())
+                .await
+                .map_err(|_| not_finalized())?;
+        }
+        Ok(is_needed || !tls.is_upgrading())
     }
 
     /// Returns the password hash that a change would replace, or an empty string if there is none.
@@ -158,13 +179,15 @@ impl AuthService {
             }
             none => none,
         };
-        let Some(v1::TokenChange { ttl_ms, .. }) = change.add_token else {
+        let Some(v1::TokenChange { ttl_ms, certificate, .. }) = &change.add_token else {
             return Ok((secrets, String::new()));
         };
-        let id = hex(&random::<6>());
-        let token = format!("{TOKEN_PREFIX}{id}_{}", hex(&random::<32>()));
-        let expires_unix_ms = if ttl_ms == 0 { 0 } else { wall_ms().saturating_add(ttl_ms) };
-        secrets.token = v1::Token { id, hash: token_hash(&token), expires_unix_ms };
+        let id = certificate.get(..TOKEN_ID_DIGITS).map_or_else(|| hex(&random::<6>()), str::to_owned);
+        let token =
+            if certificate.is_empty() { format!("{TOKEN_PREFIX}{id}_{}", hex(&random::<32>())) } else { String::new() };
+        let hash = if certificate.is_empty() { token_hash(&token) } else { certificate.clone() };
+        let expires_unix_ms = if *ttl_ms == 0 { 0 } else { wall_ms().saturating_add(*ttl_ms) };
+        secrets.token = v1::Token { id, hash, expires_unix_ms };
         Ok((secrets, token))
     }
 
@@ -186,6 +209,7 @@ impl AuthService {
         &self,
         caller: &Caller,
         edit: PolicyEdit<'_, E>,
+        rotation: Rotation,
         deadline: Instant,
     ) -> Result<u64, E> {
         loop {
@@ -200,7 +224,12 @@ impl AuthService {
                 )?;
             }
             let (mut next, description) = edited(&before, caller, edit)?;
-            if next == before.document {
+            let mut private = before.private.clone();
+            let is_new = rotation != Rotation::None || next.local != before.document.local && next.local.is_some();
+            if self.is_finalized(is_new, deadline).await? && !caller.is_on_etcd_port {
+                private.rotate(rotation, &self.router.config.cluster.name)?;
+            }
+            if next == before.document && private == before.private {
                 return Ok(next.number);
             }
             if !self.router.is_bft() {
@@ -208,7 +237,7 @@ impl AuthService {
                 self.router.await_metadata(deadline).await?;
             }
             // As in etcd, the etcd accounts do not need TLS.
-            if !before.is_used() && (is_used(&next) || next.etcd == before.document.etcd) {
+            if !before.is_used() && next.local.is_none() && (is_used(&next) || next.etcd == before.document.etcd) {
                 self.require_tls(deadline).await?;
             }
             if etcd_accounts::are_enabled(&next) && !etcd_accounts::are_enabled(&before.document) {
@@ -218,7 +247,7 @@ impl AuthService {
                 self.check_denied_certificates(&next).await?;
             }
             next.number += 1;
-            let policy = before.encode_successor(&next);
+            let policy = Policy::encode(&next, private);
             let action =
                 MembersAction::SetPolicy { replaces: sha256(&[&before.encoded]), policy: policy.clone(), description };
             match self.cluster.change_members(caller, action, deadline).await {
@@ -241,10 +270,10 @@ impl AuthService {
         }
     }
 
-    /// Checks that all members have the policy with this number. ACCESS-2: without TLS, a member asks the leader for
+    /// Checks that all members have the policy with this number. ACCESS-2: a member of release 0.4 without TLS asks the leader for
     /// the policy only once it has seen an account.
     async fn require_all_members(&self, number: u64, deadline: Instant) -> Result<(), ApiError> {
-        if self.router.is_bft() || self.router.config.tls.mode == TlsMode::Required {
+        if self.router.is_bft() || self.router.requires_tls() || !self.router.peers().tls.is_upgrading() {
             return Ok(());
         }
         match self.await_members(number, deadline).await.join(", ") {
@@ -297,9 +326,10 @@ impl AuthService {
         &self,
         caller: &Caller,
         edit: PolicyEdit<'_, E>,
+        rotation: Rotation,
         deadline: Instant,
     ) -> Result<v1::AuthChanged, E> {
-        let number = self.write_policy(caller, edit, deadline).await?;
+        let number = self.write_policy(caller, edit, rotation, deadline).await?;
         let behind = if self.router.is_bft() { Vec::new() } else { self.await_members(number, deadline).await };
         Ok(v1::AuthChanged { number, token: String::new(), behind, is_local: self.router.is_bft() })
     }
@@ -313,7 +343,10 @@ impl AuthService {
         let deadline = self.router.deadline(change.timeout_ms)?;
         let (secrets, token) = self.prepare_secrets(caller, &mut change, deadline).await?;
         let edit = |policy: &v1::Policy| apply(policy, &change, &secrets);
-        Ok(v1::AuthChanged { token, ..self.edit_policy::<ApiError>(caller, &edit, deadline).await? })
+        let rotation = change
+            .rotate_authority
+            .map_or(Rotation::None, |starts| if starts { Rotation::Start } else { Rotation::Finish });
+        Ok(v1::AuthChanged { token, ..self.edit_policy::<ApiError>(caller, &edit, rotation, deadline).await? })
     }
 
     /// Returns the policy and each member's enforcement status.
@@ -323,13 +356,19 @@ impl AuthService {
         request: v1::GetAuthRequest,
     ) -> Result<v1::AuthStatus, ApiError> {
         caller.record_action(if request.secrets { "export the users" } else { "list the users" });
-        let mut policy =
-            Policy::decode(self.router.newest_policy(self.router.deadline(request.timeout_ms)?).await?).document;
+        let Policy { document: mut policy, private, .. } =
+            Policy::decode(self.router.newest_policy(self.router.deadline(request.timeout_ms)?).await?);
         for user in all_users(&mut policy).filter(|_| !request.secrets) {
             let hashes = user.tokens.iter_mut().map(|token| &mut token.hash).chain([&mut user.password_hash]);
             hashes.filter(|hash| !hash.is_empty()).for_each(|hash| *hash = HIDDEN.into());
         }
         let mut status = v1::AuthStatus { policy: Some(policy), ..v1::AuthStatus::default() };
+        status.authorities = private.certificates();
+        if let Some(node) = self.router.peers().tls.node() {
+            status.authorities += &mareedb_tls::issue::pem(node.authorities());
+            let has_own = self.router.config.etcd.cert_file.is_some();
+            status.etcd_authorities = mareedb_tls::issue::pem(node.etcd_authorities().iter().filter(|_| has_own));
+        }
         for (node, security, callers) in self.members_security(true).await {
             let v1::Security { tls_mode, auth_mode: mode, auth_number: number, .. } = security.unwrap_or_default();
             status.members.push(v1::MemberAuth { node, tls_mode, mode, number });
@@ -396,7 +435,7 @@ impl AuthService {
     /// Returns the policy to include in a backup. Anonymous callers of an open cluster get no password hashes, because
     /// those could be cracked offline.
     pub(crate) async fn policy_to_back_up(&self, caller: &Caller, deadline: Instant) -> Result<Bytes, ApiError> {
-        let policy = self.router.policy_for(Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
+        let policy = self.router.await_policy(ReadConsistency::Linearizable, deadline).await?;
         if !protects_keys(&policy.document) {
             return Ok(Bytes::new());
         }
@@ -456,7 +495,8 @@ impl AuthService {
             }
         }
         let current = Policy::decode(self.router.newest_policy(deadline).await?);
-        if protects_keys(&current.document) {
+        // A restore without users has nothing to add to a closed cluster, and none may open it.
+        if has_own_users(&current.document) || (current.mode == AuthMode::Closed && !has_own_users(&backup_policy)) {
             let opens_etcd_keys =
                 etcd_accounts::are_enabled(&backup_policy) && !etcd_accounts::are_enabled(&current.document);
             let would_open =
@@ -477,22 +517,12 @@ impl AuthService {
             .allow(caller, "restore", Requirement::Privilege(Power::Admin), ReadConsistency::Linearizable, deadline)
             .await;
         allowed.map_err(|error| {
-            ApiError::new(error.code, "the backup contains users, and restoring them requires the admin privilege")
+            ApiError::new(error.code, "the backup is from a cluster that restricts access, and restoring its users and permissions requires the admin privilege")
                 .with_remedy(
                     "Run the restore as root on a node's machine, without --endpoint, and with --config if the node \
                      does not use the default configuration file. Alternatively, use --without-users, which \
-                     leaves the restored keys open to all clients.",
+                     leaves the restored keys to this cluster's permissions.",
                 )
-        })?;
-        let has_tls = if is_used(&backup_policy) { self.require_tls(deadline).await } else { Ok(()) };
-        has_tls.map_err(|error| {
-            if error.code == ErrorCode::NotReady {
-                return error;
-            }
-            error.with_remedy(
-                "Follow docs/tls.md to require TLS. Alternatively, use --without-users, which leaves the \
-                 restored keys open to all clients.",
-            )
         })?;
         Ok(Some(v1::AuthChange {
             import: Some(backup_policy),

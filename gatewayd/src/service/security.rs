@@ -1,10 +1,10 @@
 //! Reports this node's security status, and polls the certificates and audit log status that the supervisor publishes.
 
-use crate::auth::ReadConsistency;
+use crate::auth::{ReadConsistency, etcd_accounts};
 use crate::router::Router;
 use crate::tls::PlaintextKind;
 use mareedb_api::v1;
-use mareedb_config::{TlsMode, is_loopback};
+use mareedb_config::TlsMode;
 use mareedb_ipc::file_broker::{
     AUDIT_FD, AUDIT_PROBLEM_FD, AuditProblem, CERTIFICATES_FD, Certificates, SharedValue, inherited,
 };
@@ -18,19 +18,23 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of polls over which identical audit lines are aggregated.
 const AUDIT_FLUSH_POLLS: u64 = 20;
+/// The number of polls between checks of the generated certificate against the time and the node's addresses.
+const RENEWAL_POLLS: u64 = 20;
+/// The number of polls for which TLS clients wait for the policy with the CA, before they get a self-signed certificate.
+const POLICY_WAIT_POLLS: u64 = 4;
 /// The number of polls between warnings about expiring certificates, which amounts to one day.
 const WARNING_POLLS: u64 = 2 * 86_400;
 
 /// Returns the certificates that the node depends on.
 pub(crate) fn needed_certificates(node: &NodeTls) -> impl Iterator<Item = v1::NeededCertificate> {
-    let own = node.expiring.iter().map(|(kind, validity)| match kind {
+    let own = node.expiring().map(|(kind, validity)| match kind {
         Expiring::Node => ("node", validity),
         Expiring::Authority => ("ca", validity),
         Expiring::Public => ("public", validity),
     });
     let etcd = node.etcd_expiring().iter().map(|(kind, validity)| match kind {
-        EtcdExpiring::ClientCa => ("etcd_client_ca", validity),
-        _ => ("etcd", validity),
+        EtcdExpiring::ClientCa => ("etcd_client_ca", *validity),
+        _ => ("etcd", *validity),
     });
     own.chain(etcd).map(|(kind, validity)| v1::NeededCertificate {
         kind: kind.into(),
@@ -42,12 +46,15 @@ pub(crate) fn needed_certificates(node: &NodeTls) -> impl Iterator<Item = v1::Ne
 /// Returns this node's security status, except for the sandbox status, which the supervisor reports.
 pub(crate) fn status(router: &Router) -> v1::Security {
     let (tls, policy) = (&router.peers().tls, router.access.policy(ReadConsistency::Local));
-    let node = tls.node();
+    let (node, [key_fingerprint, members_fingerprint]) = (tls.node(), tls.fingerprints());
     v1::Security {
         tls_mode: tls.mode().as_str().into(),
-        certificate: node.as_ref().map(|node| node.certificate.fingerprint.clone()).unwrap_or_default(),
+        certificate: node
+            .as_ref()
+            .and_then(|node| node.own.as_ref())
+            .map_or_default(|own| own.certificate.fingerprint.clone()),
         needed_certificates: node.as_deref().into_iter().flat_map(needed_certificates).collect(),
-        certificate_expires_unix_ms: node.map_or(0, |node| node.expires_unix_s.saturating_mul(1_000)),
+        certificate_expires_unix_ms: node.and_then(|node| node.expires_unix_s()).unwrap_or(0).saturating_mul(1_000),
         certificate_problem: tls.problem().unwrap_or_default(),
         tls_problems: router.peers().tls_problems(),
         plain_clients: tls.plain.count(PlaintextKind::Client).1,
@@ -56,7 +63,10 @@ pub(crate) fn status(router: &Router) -> v1::Security {
         auth_mode: policy.as_ref().map(|policy| policy.mode.into()).unwrap_or_default(),
         auth_number: policy.as_ref().map_or(0, |policy| policy.document.number),
         // SEC-12
-        is_open: policy.is_some_and(|policy| policy.is_open()) && !is_loopback(&router.config.server.listen_addr),
+        is_open: router.is_open(),
+        has_etcd_accounts: policy.is_some_and(|policy| etcd_accounts::are_enabled(&policy.document)),
+        key_fingerprint,
+        members_fingerprint,
         audit_problem: router.audit.current_problem().unwrap_or_default(),
         ..v1::Security::default()
     }
@@ -65,7 +75,7 @@ pub(crate) fn status(router: &Router) -> v1::Security {
 /// Loads the certificates and spawns the task that reloads them. Call this before accepting any connection.
 ///
 /// # Errors
-/// Returns an error if TLS is enabled but no certificate is available.
+/// Returns an error if the configured certificates are not available.
 pub(crate) fn start(router: Arc<Router>) -> Result<(), DaemonError> {
     let certificates = inherited(CERTIFICATES_FD).map(SharedValue::<Certificates>::from);
     let problem = inherited(AUDIT_PROBLEM_FD).map(SharedValue::<AuditProblem>::from);
@@ -87,11 +97,12 @@ pub(crate) fn start(router: Arc<Router>) -> Result<(), DaemonError> {
         }
     };
     poll();
-    if router.config.tls.mode != TlsMode::Off && router.peers().tls.node().is_none() {
+    if router.config.certificate_files().next().is_some() && router.peers().tls.node().is_none() {
         // The supervisor was still writing the certificates. The next start will find them.
         return Err(DaemonError::Failed(ExitCode::Failed, "the supervisor has not provided a certificate".into()));
     }
-    crate::auth::follow_users_marker(&router.access);
+    router.renew_certificate(None, false);
+    crate::auth::follow_users_marker(&router.access, router.requires_tls());
     tokio::spawn(warn_if_open(router.clone()));
     tokio::spawn(async move {
         for polls in 0..u64::MAX {
@@ -103,6 +114,11 @@ pub(crate) fn start(router: Arc<Router>) -> Result<(), DaemonError> {
             if polls % AUDIT_FLUSH_POLLS == 0 {
                 router.audit.flush_aggregates();
             }
+            if polls % RENEWAL_POLLS == POLICY_WAIT_POLLS {
+                // The lock keeps a new policy from being installed in between.
+                let _installing = router.access.installing.lock();
+                router.renew_certificate(router.access.policy(ReadConsistency::Local).as_deref(), true);
+            }
             tokio::time::sleep(POLL_INTERVAL).await;
             poll();
         }
@@ -113,9 +129,8 @@ pub(crate) fn start(router: Arc<Router>) -> Result<(), DaemonError> {
 /// Logs a warning if remote clients can write all keys without credentials (SEC-12).
 async fn warn_if_open(router: Arc<Router>) {
     router.access.wait_for_policy(ReadConsistency::Linearizable).await;
-    router.access.wait_for_policy(ReadConsistency::Local).await;
     planted!(NoWarning => return);
-    if status(&router).is_open {
+    if router.is_open() {
         tracing::warn!(
             "anyone who can reach this node's ports can read and write all keys; see docs/users.md to require \
              authentication"

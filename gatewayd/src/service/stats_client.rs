@@ -3,7 +3,7 @@
 use crate::diagnostics::NodeReport;
 use crate::limits::decoding::{ElementLimit, LimitedCodec};
 use crate::router::Router;
-use crate::tls::Socket;
+use crate::tls::Method;
 use hyper_util::rt::TokioIo;
 use mareedb_api::v1;
 use mareedb_api::values::AuthMode;
@@ -54,7 +54,7 @@ pub(crate) struct Client {
 /// Queries whether a node that is not yet a member requires authentication. Returns `None` if it does not report that.
 pub(crate) async fn new_node_requires_auth(router: &Router, addr: &str) -> Option<bool> {
     let request = v1::VitalsRequest { slow_since_unix_ms: u64::MAX, ..v1::VitalsRequest::default() };
-    match query_stats(&mut client(router, addr, None, false)?, request).await {
+    match query_stats(&mut client(router, addr, None, router.peers().tls.methods()[0])?, request).await {
         Ok(report) => Some(report.stats.status?.security?.auth_mode == AuthMode::Closed.as_str()),
         // That node does not know this one as a member, so a denial means that it requires credentials.
         Err(StatsError::Denied) => Some(true),
@@ -62,9 +62,8 @@ pub(crate) async fn new_node_requires_auth(router: &Router, addr: &str) -> Optio
     }
 }
 
-/// Creates a client that connects on first use, with this node's certificate unless `is_plain` is set. If `name` is
-/// `None`, any node of the cluster is accepted.
-pub(crate) fn client(router: &Router, addr: &str, name: Option<&str>, is_plain: bool) -> Option<Client> {
+/// Creates a client that connects on first use, as this node. It accepts only a member, unless `name` is `None`.
+pub(crate) fn client(router: &Router, addr: &str, name: Option<&str>, method: Method) -> Option<Client> {
     let (peers, node) = (router.shared_peers(), Arc::new((addr.to_owned(), name.map(str::to_owned))));
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
     let connect = tower::service_fn(move |_| {
@@ -73,13 +72,13 @@ pub(crate) fn client(router: &Router, addr: &str, name: Option<&str>, is_plain: 
             let (addr, name) = &*node;
             let stream = TcpStream::connect(addr).await?;
             stream.set_nodelay(true)?;
-            if is_plain {
-                return Ok(TokioIo::new(Box::new(stream) as Socket));
+            let (stream, proven) = peers.tls.connect(stream, method, &[]).await?;
+            let is_named = |name| peers.tls.is_member(&proven, std::iter::once(name));
+            let is_unverifiable = proven.certificate.is_none() && peers.tls.is_upgrading();
+            match name.as_ref().is_none_or(is_named) || is_unverifiable {
+                true => Ok(TokioIo::new(stream)),
+                false => Err(std::io::Error::other("another node responds at the member's address")),
             }
-            let (stream, certificate) = peers.tls.connect(stream).await?;
-            name.as_ref()
-                .and_then(|name| peers.tls.node_certificate_problem(&certificate, name))
-                .map_or(Ok(TokioIo::new(stream)), |reason| Err(std::io::Error::other(reason)))
         }
     });
     let channel = endpoint.connect_timeout(RESPONSE_TIMEOUT).connect_with_connector_lazy(connect);
@@ -102,7 +101,7 @@ pub(crate) async fn query_other_members(
     };
     let others = view.members.iter().filter(|member| Some(member.id) != view.me.id);
     let responses = others.map(|member| {
-        let client = client(router, &member.addr, Some(&member.name), router.peers().is_plain(&member.addr))
+        let client = client(router, &member.addr, Some(&member.name), router.peers().method(&member.addr))
             .filter(|_| member.online);
         let (name, request) = (member.name.clone(), request.clone());
         async move {

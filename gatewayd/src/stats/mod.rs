@@ -363,7 +363,10 @@ impl NodeStats {
     /// Returns the latest report of every node, including this one.
     pub(crate) fn reports(&self) -> BTreeMap<String, NodeReport> {
         let now_ms = wall_ms();
-        let own = self.local_stats(now_ms);
+        let mut own = self.local_stats(now_ms);
+        if self.router.is_open() {
+            own.anonymous = self.router.access.anonymous.recent(&own.node);
+        }
         let mut reports = self.cache.lock().reports.clone();
         let own = NodeReport { stats: own, at_ms: now_ms, round_trip_us: 0 };
         reports.insert(own.stats.node.clone(), own);

@@ -3,6 +3,7 @@
 use super::{NodeStats, series_of};
 use crate::router::Router;
 use crate::service::stats_client::{Client, StatsError, client, query_stats};
+use crate::tls::Method;
 use mareedb_api::v1;
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{Role, Series};
@@ -30,7 +31,7 @@ pub(super) struct Poller {
 struct Peer {
     addr: String,
     client: Client,
-    is_plain: bool,
+    method: Method,
     next: Instant,
     /// The number of the interval in which each of the longer series was last fetched.
     fetched: BTreeMap<Series, u64>,
@@ -54,6 +55,7 @@ impl Peer {
         let request = v1::VitalsRequest {
             from: stats.name(),
             slow_since_unix_ms,
+            anonymous: stats.router.is_open(),
             // A validator does not believe what one node says about the others.
             journal_since_unix_ms: (!stats.router.is_bft()).then_some(self.journal_until_ms),
             ..samples_request(Series::Seconds, since_unix_ms)
@@ -143,20 +145,20 @@ impl Poller {
         };
         self.members.retain(|name, peer| {
             others().any(|member| member.name == *name && member.addr == peer.addr)
-                && peer.is_plain == router.peers().is_plain(&peer.addr)
+                && peer.method == router.peers().method(&peer.addr)
         });
         for member in others() {
             if self.members.contains_key(&member.name) {
                 continue;
             }
-            let is_plain = router.peers().is_plain(&member.addr);
-            let Some(client) = client(router, &member.addr, Some(&member.name), is_plain) else {
+            let method = router.peers().method(&member.addr);
+            let Some(client) = client(router, &member.addr, Some(&member.name), method) else {
                 continue;
             };
             let peer = Peer {
                 addr: member.addr.clone(),
                 client,
-                is_plain,
+                method,
                 next: Instant::now(),
                 fetched: BTreeMap::new(),
                 journal_until_ms: 0,

@@ -58,6 +58,7 @@ async fn node_with_peer(
     respond: impl Fn(&v1::VitalsRequest) -> v1::VitalsResponse + Send + Sync + 'static,
 ) -> (TestNode, Arc<NodeStats>, JoinSet<std::io::Result<()>>) {
     let (mut node, stats) = node();
+    node.router.peers().tls.use_plaintext();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut view = view(1, 1);
     view.members[1].addr = listener.local_addr().unwrap().to_string();

@@ -39,6 +39,7 @@ pub(crate) fn cluster(view: &ClusterView, diagnosis: Diagnosis, chains: &[v1::Ch
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     v1::ClusterStatusResponse {
         schema_version: SCHEMA_VERSION,
+        is_status_only: false,
         cluster_id: view.me.cluster.map(|id| id.to_string()),
         verdict: diagnosis.verdict.into(),
         reasons: diagnosis.reasons,

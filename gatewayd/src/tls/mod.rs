@@ -2,32 +2,43 @@
 //! certificate files, and this module holds the active configuration.
 
 mod key_exchange;
+pub mod key_proof;
+mod peers;
 mod plaintext;
 mod read_ahead;
+mod server_certificate;
 
+pub(crate) use peers::{Method, Proven};
 pub(crate) use plaintext::{PlaintextConnection, PlaintextKind, PlaintextStats};
+pub(crate) use server_certificate::{Order, own_names};
 
 use crate::limits::rate::{RateLimit, network};
 use crate::workers::MovableStream;
 use key_exchange::KeyExchanges;
+use key_proof::{Challenge, PROOF_BYTES};
 use mareedb_api::ApiError;
 use mareedb_config::{Config, TlsMode};
 use mareedb_ipc::file_broker::Certificates;
+use mareedb_ipc::wire::RandomId;
+use mareedb_ipc::wire::keyring::{Keyring, LinkKey};
+use mareedb_ipc::wire::stable::hello::PublicKey;
 use mareedb_ipc::world::wall_ms;
 use mareedb_planted::planted;
 use mareedb_tls::rustls::pki_types::ServerName;
 use mareedb_tls::rustls::server::Acceptor;
-use mareedb_tls::{Certificate, FileError, Kind, NodeTls, PEER_PROTOCOL};
+use mareedb_tls::{CERTIFICATE_AND_KEY_PROTOCOL, KEY_PROTOCOL, PEER_PROTOCOL, PeerConfigs};
+use mareedb_tls::{Certificate, FileError, Kind, NodeTls};
 use read_ahead::ReadAhead;
+use server_certificate::ServerCertificate;
 use socket2::SockRef;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::mem::MaybeUninit;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
+use std::time::{Duration, SystemTime};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
@@ -55,9 +66,8 @@ pub type Socket = Box<dyn Io>;
 /// A connection after its handshake.
 pub(crate) struct Secured {
     pub(crate) socket: Socket,
-    /// The remote end's verified certificate.
-    pub(crate) certificate: Option<Certificate>,
-    /// Whether the certificate was verified as belonging to a node of this cluster.
+    pub(crate) proven: Proven,
+    /// Whether the other end has connected as a node.
     pub(crate) is_node: bool,
 }
 
@@ -66,23 +76,28 @@ struct State {
     mode: TlsMode,
     cluster: String,
     files: Certificates,
-    /// The active configuration, or `None` if TLS is off.
+    generated: Option<ServerCertificate>,
+    /// The active configuration, or `None` until the first certificate has been generated.
     node: Option<Arc<NodeTls>>,
+    /// The configurations for peers without certificates.
+    for_keys: Option<PeerConfigs>,
+    /// Whether the generated certificate is known to come from the right CA, or no longer worth waiting for.
+    is_settled: bool,
+    keyring: Keyring,
+    /// The incarnation and the key of the node at each dialled address, while keys are trusted on first use.
+    dialled: BTreeMap<String, (RandomId, PublicKey)>,
     /// Number of certificate reloads, and how many of them removed a CA.
     renewals: (u64, u64),
     /// Fingerprints of the certificates that the policy denies.
     denied: BTreeSet<String>,
+    /// Whether the policy has users, and is one that release 0.4 can have written.
     has_users: bool,
 }
 
 impl State {
-    fn required_reason(&self, has_other_members: bool) -> Option<&'static str> {
-        match self {
-            State { mode: TlsMode::Required, .. } => Some("tls.mode is required"),
-            // ACCESS-3
-            State { has_users: true, .. } if has_other_members => Some("the cluster has users"),
-            _ => None,
-        }
+    fn build(&self, files: &Certificates) -> Result<Arc<NodeTls>, FileError> {
+        let generated = self.generated.as_ref().map(|it| &it.file);
+        NodeTls::from_files(&files.files, generated, &self.cluster, &files.node, files.checked_unix_s).map(Arc::new)
     }
 
     fn denies(&self, certificate: &Certificate) -> bool {
@@ -119,11 +134,8 @@ impl Default for Tls {
 }
 
 impl Tls {
-    /// Starts the threads for key exchanges if TLS is enabled.
+    /// Starts the threads for key exchanges.
     pub(crate) fn start_threads(&self, config: &Config) -> io::Result<()> {
-        if config.tls.mode == TlsMode::Off {
-            return Ok(());
-        }
         self.client_exchanges.start("tls-clients", config.server.gateway_workers.max(1))?;
         self.node_exchanges.start("tls-nodes", 1)
     }
@@ -147,21 +159,41 @@ impl Tls {
         let node = match &*self.state.borrow() {
             state if state.files == files => return Ok(()),
             state if state.files.files == files.files => None,
-            state => Some(NodeTls::from_files(&files.files, &state.cluster, &files.node, files.checked_unix_s)?),
+            state => Some(state.build(&files)?),
         };
         self.state.send_modify(|state| {
             state.files = files;
             let Some(node) = node else { return };
-            let until = mareedb_api::time::show(node.certificate.expires_unix_s.saturating_mul(1_000));
-            tracing::info!(certificate = node.certificate.fingerprint, until, "TLS is {}", state.mode.as_str());
+            if let Some(own) = node.own.as_ref().map(|own| &own.certificate) {
+                let until = mareedb_api::time::show(own.expires_unix_s.saturating_mul(1_000));
+                tracing::info!(certificate = own.fingerprint, until, "TLS is {}", state.mode.as_str());
+            }
             let removed_ca = state.node.as_ref().is_some_and(|before| {
-                before.authorities.iter().any(|it| !node.authorities.contains(it))
+                before.authorities().iter().any(|it| !node.authorities().contains(it))
                     || before.etcd_authorities().iter().any(|it| !node.etcd_authorities().contains(it))
             });
             state.renewals = (state.renewals.0 + 1, state.renewals.1 + u64::from(removed_ca));
-            state.node = Some(Arc::new(node));
+            state.node = Some(node);
         });
         Ok(())
+    }
+
+    /// Issues this node's certificate, unless the current one will do. Clients wait until one `is_settled`.
+    pub(crate) fn renew(&self, order: Order, is_settled: bool) {
+        self.state.send_if_modified(|state| {
+            let now = SystemTime::UNIX_EPOCH + Duration::from_millis(wall_ms());
+            let is_due = state.generated.as_ref().is_none_or(|it| it.is_due(&order, now));
+            let issue = || -> Result<(), Box<dyn std::error::Error>> {
+                let generated = state.generated.insert(ServerCertificate::issue(order, &state.cluster, now)?);
+                state.for_keys = Some(PeerConfigs::for_keys(&generated.file)?);
+                state.node = Some(state.build(&state.files).map_err(|error| error.reason)?);
+                Ok(())
+            };
+            if let Some(Err(error)) = is_due.then(issue) {
+                tracing::error!(%error, "cannot issue the node's certificate");
+            }
+            std::mem::replace(&mut state.is_settled, is_settled) != is_settled || is_due
+        });
     }
 
     /// Applies the parts of the access policy that affect TLS.
@@ -173,7 +205,7 @@ impl Tls {
         self.state.borrow().mode
     }
 
-    /// Returns the active configuration, or `None` if TLS is off.
+    /// Returns the active configuration.
     pub(crate) fn node(&self) -> Option<Arc<NodeTls>> {
         self.state.borrow().node.clone()
     }
@@ -183,35 +215,6 @@ impl Tls {
         self.state.borrow().files.problem.clone()
     }
 
-    /// Returns the reason why this node requires TLS on peer streams, or `None` if plaintext is allowed.
-    pub(crate) fn required_reason(&self) -> Option<&'static str> {
-        self.state.borrow().required_reason(true)
-    }
-
-    /// Returns whether this node rejects plaintext clients. The rule is that for peers, except that a single node may
-    /// have users without TLS. `has_other_members` is called only if it can matter.
-    pub(crate) fn is_required_of_clients(&self, has_other_members: impl FnOnce() -> bool) -> bool {
-        self.required_reason().is_some() && {
-            let has_other_members = has_other_members();
-            self.state.borrow().required_reason(has_other_members).is_some()
-        }
-    }
-
-    /// Returns a reason if a verified certificate is not valid for the named node.
-    pub(crate) fn node_certificate_problem(&self, certificate: &Certificate, name: &str) -> Option<String> {
-        let state = self.state.borrow();
-        // SEC-7
-        if state.denies(certificate) {
-            return Some(format!(
-                "the certificate of {name} is on the cluster's revocation list (see maree-db-cli auth show)"
-            ));
-        }
-        // SEC-4
-        let named = certificate.name_of(Kind::Node, &state.cluster);
-        (named != Some(name))
-            .then(|| format!("{name} presented a certificate that belongs to {}", named.unwrap_or("no node")))
-    }
-
     /// Returns the reload counters. Read them before starting a handshake.
     pub(crate) fn renewals(&self) -> Renewals {
         Renewals(self.state.borrow().renewals)
@@ -219,14 +222,14 @@ impl Tls {
 
     /// Completes when a connection must be re-established, because its certificate is denied, may come from a removed
     /// CA, or [is about to expire](time_to_reconnect). For a peer connection without a certificate, completes when
-    /// plaintext becomes forbidden or TLS may now work.
+    /// one may now work.
     pub(crate) async fn outdated(&self, Renewals(since): Renewals, certificate: Option<&Certificate>) {
         // A client stays connected and gets an error on its next request instead.
         let closes_if_denied =
             certificate.is_some_and(|it| it.identity.as_ref().is_some_and(|it| it.kind == Kind::Node));
         let is_outdated = |state: &State| match certificate {
             Some(it) => state.renewals.1 != since.1 || (closes_if_denied && state.denies(it)),
-            None => state.renewals.0 != since.0 || state.required_reason(true).is_some(),
+            None => state.renewals.0 != since.0,
         };
         let mut states = self.state.subscribe();
         let expiry = certificate.filter(|it| it.user_by_common_name().is_some()).and_then(time_to_reconnect);
@@ -240,8 +243,10 @@ impl Tls {
     /// Performs the server side of a TLS handshake. The caller must enforce a timeout.
     pub(crate) async fn accept(&self, stream: MovableStream, from: IpAddr, is_etcd_port: bool) -> io::Result<Secured> {
         let handshake = LazyConfigAcceptor::new(Acceptor::default(), ReadAhead::new(stream)).await?;
-        let protocols = handshake.client_hello().alpn();
-        let is_node = protocols.is_some_and(|mut all| all.any(|one| one == PEER_PROTOCOL));
+        let offers =
+            |names: &[&[u8]]| handshake.client_hello().alpn().is_some_and(|mut all| all.any(|it| names.contains(&it)));
+        let has_certificate = offers(&[CERTIFICATE_AND_KEY_PROTOCOL, PEER_PROTOCOL]);
+        let is_node = has_certificate || offers(&[KEY_PROTOCOL]);
         // SEC-6: up to this point, a silent client has cost nothing and holds no shared resource. Nodes are limited by
         // address, because they share their network with other hosts.
         let caller = (if is_node { from } else { network(from) }, is_node);
@@ -257,14 +262,22 @@ impl Tls {
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
+        // The cluster's CA is in the policy, which a restarted gatewayd does not know at once.
+        let is_ready = |state: &State| is_node || state.is_settled || state.mode != TlsMode::Off;
+        let _ = self.state.subscribe().wait_for(is_ready).await;
         let node = self.node().ok_or(io::ErrorKind::Unsupported)?;
         // SEC-18: the CAs of etcd clients apply on no other port, and to no peer.
         let is_etcd_client = is_etcd_port && !is_node;
         let config = match (is_node, is_etcd_client) {
-            (true, _) => node.peers.clone(),
+            // A peer that offers only a certificate is told that this node has none.
+            (true, _) if has_certificate && node.own.is_some() => {
+                self.peer_configs(Method::Certificate).map(|it| it.accept)
+            }
+            (true, _) => self.peer_configs(Method::Key).map(|it| it.accept),
             (_, true) => node.for_etcd_client(&handshake.client_hello()),
             _ => node.for_client(&handshake.client_hello()),
         };
+        let config = config.ok_or(io::ErrorKind::Unsupported)?;
         let exchanges = if is_node { &self.node_exchanges } else { &self.client_exchanges };
         let exchange = move || check_connected(handshake.io.get_ref()).map(|()| handshake.into_stream(config));
         let mut stream = async { exchanges.run(exchange).await??.await }.await.inspect_err(count_failure)?;
@@ -275,19 +288,70 @@ impl Tls {
             true => node.etcd_client_certificate(chain, wall_ms() / 1_000),
             false => node.client_certificate(chain),
         });
-        Ok(Secured { socket: Box::new(stream), certificate, is_node })
+        let mut key = None;
+        if is_node && stream.get_ref().1.alpn_protocol() != Some(PEER_PROTOCOL) {
+            let [theirs, own] = Challenge::of(stream.get_ref().1)?;
+            stream.write_all(&own.prove(&self.link_key().await)).await?;
+            stream.flush().await?;
+            key = Some(read_proof(&mut stream, &theirs).await.inspect_err(count_failure)?);
+        }
+        Ok(Secured { socket: Box::new(stream), proven: Proven { certificate, key }, is_node })
     }
 
-    /// Performs the TLS handshake with another node. Only the first read reveals whether the peer accepted this node's
-    /// certificate.
-    pub(crate) async fn connect(&self, stream: TcpStream) -> io::Result<(Socket, Certificate)> {
-        let node = self.node().ok_or(io::ErrorKind::Unsupported)?;
-        let address = ServerName::from(stream.peer_addr()?.ip());
-        let stream = TlsConnector::from(node.dial.clone()).connect(address, ReadAhead::new(stream)).await?;
-        let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let certificate = presented.and_then(Certificate::read).ok_or(io::ErrorKind::InvalidData)?;
-        Ok((Box::new(stream), certificate))
+    fn peer_configs(&self, method: Method) -> Option<PeerConfigs> {
+        let state = self.state.borrow();
+        match method {
+            Method::Certificate => Some(state.node.as_ref()?.own.as_ref()?.peers.clone()),
+            Method::Key => state.for_keys.clone(),
+            Method::Plain => None,
+        }
     }
+
+    /// Waits until consensusd has reported this node's key.
+    async fn link_key(&self) -> LinkKey {
+        let mut states = self.state.subscribe();
+        let state = states.wait_for(|state| state.keyring.own.is_some()).await.ok();
+        state.and_then(|state| state.keyring.own.clone()).expect("the sender lives in `self`")
+    }
+
+    /// Sets up a connection to another node, and sends `first`, which anyone may read. That is one write together with
+    /// the proof, because a second one would hit the reset of a peer that rejects the certificate, and hide the reason.
+    pub(crate) async fn connect(
+        &self,
+        mut stream: TcpStream,
+        method: Method,
+        first: &[u8],
+    ) -> io::Result<(Socket, Proven)> {
+        if method == Method::Plain {
+            stream.write_all(first).await?;
+            return Ok((Box::new(stream), Proven::default()));
+        }
+        let config = self.peer_configs(method).ok_or(io::ErrorKind::Unsupported)?.dial;
+        let address = ServerName::from(stream.peer_addr()?.ip());
+        let mut stream = TlsConnector::from(config).connect(address, ReadAhead::new(stream)).await?;
+        let (mut proven, session) = (Proven::default(), stream.get_ref().1);
+        if method == Method::Certificate {
+            let presented = session.peer_certificates().and_then(<[_]>::first);
+            proven.certificate = Some(presented.and_then(Certificate::read).ok_or(io::ErrorKind::InvalidData)?);
+        }
+        let has_keys = session.alpn_protocol() != Some(PEER_PROTOCOL);
+        let [own, theirs] = Challenge::of(session)?;
+        let proof = if has_keys { own.prove(&self.link_key().await) } else { Vec::new() };
+        stream.write_all(&[&proof, first].concat()).await?;
+        stream.flush().await?;
+        if has_keys {
+            proven.key = Some(read_proof(&mut stream, &theirs).await?);
+        }
+        Ok((Box::new(stream), proven))
+    }
+}
+
+async fn read_proof(stream: &mut (impl AsyncRead + Unpin), challenge: &Challenge) -> io::Result<PublicKey> {
+    let mut proof = [0; PROOF_BYTES];
+    stream.read_exact(&mut proof).await?;
+    challenge
+        .verify(&proof)
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the peer's key proof is invalid"))
 }
 
 /// Returns the time after which a client that is named by its common name must reconnect. etcd's clients present a

@@ -2,8 +2,10 @@
 import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import { Details } from "./details.tsx";
 import { Feed, type TimeWindow } from "./feed/feed.ts";
+import { currentSession, type Session } from "./feed/session.ts";
 import { Freshness, HealthPanel } from "./health/panel.tsx";
 import { type HealthStatus, healthStatus, tabTitle } from "./health/status.ts";
+import { SignIn } from "./sign-in.tsx";
 
 const SECTIONS = [
   ["timeline", "Timeline"],
@@ -20,9 +22,15 @@ export function App() {
     return feed.current.state;
   });
   useEffect(() => feed.current?.start(), []);
-  const { overview, staleMs } = feedState;
+  const { overview, staleMs, denial } = feedState;
+  const [wantsSignIn, setWantsSignIn] = useState(false);
+  const showsSignIn = wantsSignIn || denial !== 0;
+  const signIn = (session: Session | null) => {
+    setWantsSignIn(false);
+    feed.current?.signIn(session);
+  };
   const status = healthStatus(feedState);
-  const title = tabTitle(status, overview);
+  const title = showsSignIn ? "Sign in · Maree-DB" : tabTitle(status, overview);
   // A layout effect updates the title together with the page. A plain effect would lag by one frame.
   useLayoutEffect(() => {
     document.title = title;
@@ -44,7 +52,7 @@ export function App() {
             <span>Maree-DB</span>
           </span>
           {overview?.title && <b class="title">{overview.title}</b>}
-          {overview?.has_details && (
+          {overview?.has_details && !showsSignIn && (
             <nav aria-label="Sections">
               {SECTIONS.map(([id, name]) => (
                 <a key={id} href={`#${id}`}>
@@ -53,12 +61,12 @@ export function App() {
               ))}
             </nav>
           )}
-          <Freshness feedState={feedState} />
+          {!showsSignIn && <Freshness feedState={feedState} />}
         </div>
       </header>
       <main id="main" tabIndex={-1}>
-        <HealthPanel status={status} feedState={feedState} />
-        {overview?.has_details && (
+        {showsSignIn ? <SignIn denial={denial} signIn={signIn} /> : <HealthPanel status={status} feedState={feedState} />}
+        {overview?.has_details && !showsSignIn && (
           <div class={isStale ? "stale" : ""}>
             <Details overview={overview} feedState={feedState} select={select} />
           </div>
@@ -75,8 +83,13 @@ export function App() {
             </>
           )}
         </p>
+        {overview && !showsSignIn && (
+          <button type="button" class="link" onClick={() => (currentSession() ? signIn(null) : setWantsSignIn(true))}>
+            {currentSession() ? "Sign out" : "Sign in"}
+          </button>
+        )}
       </footer>
-      <Announce status={status} isStale={isStale} />
+      {!showsSignIn && <Announce status={status} isStale={isStale} />}
     </>
   );
 }

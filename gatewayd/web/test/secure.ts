@@ -28,6 +28,7 @@ test("the console requires a trusted CA and valid credentials", async (t) => {
   // Connect over TCP, because the local socket does not exist immediately.
   admin(`cluster wait --limit 1m --endpoint ${first.host}`);
   admin("user add anna --power monitor");
+  admin("user add bob --read shop/");
   admin("auth close");
 
   const address = `${first.rest.replace("http:", "https:")}/cluster`;
@@ -39,12 +40,32 @@ test("the console requires a trusted CA and valid credentials", async (t) => {
   trust(home);
   const browser = await launch(home);
   t.after(() => browser.close());
-  const unauthenticated = await browser.newPage({ httpCredentials: { username: "anna", password: "a wrong guess" } });
-  assert.equal((await visit(unauthenticated, address))?.status(), 401);
-  const page = await browser.newPage({ httpCredentials: { username: "anna", password: PASSWORD } });
+  const page = await browser.newPage();
   const errors = errorsOf(page);
   await visit(page, address);
-  await page.locator("#integrity").getByText("All 3 replicas have the same history.").waitFor();
+  const says = (text: string) => page.getByRole("alert").getByText(text).waitFor();
+  const signIn = async (user: string, password: string) => {
+    await page.getByLabel("User name").fill(user);
+    await page.getByLabel("Password or token").fill(password);
+    await page.getByRole("button", { name: "Sign in" }).click();
+  };
+  const data = page.locator("#integrity").getByText("All 3 replicas have the same history.");
+  await says("only to users");
+  await signIn("anna", "a wrong guess");
+  await says("is wrong");
+  await signIn("bob", PASSWORD);
+  await says("bob may not see the status");
+  await signIn("anna", PASSWORD);
+  await data.waitFor();
+  await page.getByRole("button", { name: "Sign out" }).click();
+  await says("only to users");
+  await signIn("anna", PASSWORD);
   await page.locator(".chart svg").waitFor();
-  assert.deepEqual(errors, []);
+  admin("user revoke anna --power monitor");
+  await says("anna may not see the status");
+  assert.equal(await data.count(), 0);
+  assert.deepEqual(
+    errors.filter((error) => !/status of 40[13]/.test(error)),
+    [],
+  );
 });

@@ -230,6 +230,8 @@ pub enum FromConsensus {
         targets: Vec<Target>,
         /// The ids of earlier clusters that lost their majority and were recovered as this cluster.
         recovered_from: Vec<RandomId>,
+        /// The keys with which to authenticate the peers.
+        keyring: Box<super::keyring::Keyring>,
     },
     /// The response to [`ToConsensus::Chain`].
     Chain {

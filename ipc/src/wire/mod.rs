@@ -19,6 +19,7 @@
 pub mod bft;
 pub mod gateway;
 pub mod ids;
+pub mod keyring;
 pub mod large;
 pub mod partition;
 pub mod peer;

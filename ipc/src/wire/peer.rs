@@ -15,6 +15,8 @@ pub enum PeerOut {
     Frame {
         /// `ip:port` of a target.
         addr: String,
+        /// Whether the frame reveals no data, so that it may go to a node that is not a member.
+        is_public: bool,
         /// The frame, which only consensusd decodes.
         #[serde(with = "crate::wire::large")]
         frame: Bytes,
@@ -55,6 +57,8 @@ pub enum PeerIn {
         /// `ip:port` of the target.
         addr: String,
     },
+    /// The [introduction](super::keyring::Keyring::introduction) of an unknown node that reports a recovery.
+    Introduction(Bytes),
 }
 
 /// Selects the peer stream and IPC channel that carry a frame.
@@ -79,6 +83,6 @@ pub enum DownReason {
     Rejected,
     /// The peer rejected this node because the cluster lost its majority and was recovered as the peer's cluster.
     Recovered,
-    /// One side rejected the other's certificate, or required one that was not presented.
+    /// One side rejected the other's key or certificate, or required one that was not presented.
     Tls,
 }

@@ -10,6 +10,11 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Credentials {
+    /// The cluster's gRPC endpoints, for a program that is given none.
+    #[serde(default)]
+    pub endpoints: Vec<String>,
+    /// The CAs as PEM text, in place of `ca`.
+    pub ca_pem: Option<String>,
     /// A PEM file with the CAs that issued the nodes' certificates. Setting it enables TLS.
     pub ca: Option<PathBuf>,
     /// A PEM file with a user's key and certificate. Its CAs are trusted, unless `ca` is set.
@@ -49,6 +54,7 @@ impl Credentials {
             token: variable("MAREEDB_TOKEN"),
             user: variable("MAREEDB_USER"),
             password: variable("MAREEDB_PASSWORD"),
+            ..Credentials::default()
         };
         Ok(match (file, variable("MAREEDB_CREDENTIALS").map(PathBuf::from).or_else(default_file)) {
             (Some(file), _) => Credentials::read(file)?.or(variables),
@@ -72,8 +78,8 @@ impl Credentials {
             let before = text.bytes().take(error.span().map_or(0, |span| span.start));
             let line = 1 + before.filter(|byte| *byte == b'\n').count();
             format!(
-                "line {line} is invalid: expected a setting such as token = \"maree_...\"; valid names are ca, \
-                 cert, token, user and password"
+                "line {line} is invalid: expected a setting such as token = \"maree_...\"; valid names are endpoints, ca, \
+                 ca_pem, cert, token, user and password"
             )
         })?;
         for path in [&mut read.ca, &mut read.cert].into_iter().flatten() {
@@ -93,12 +99,19 @@ impl Credentials {
     /// Fills in missing fields from `others`, without mixing the credentials of different users.
     #[must_use]
     pub fn or(self, others: Credentials) -> Credentials {
-        let ca = self.ca.clone().or(others.ca.clone());
+        let endpoints = if self.endpoints.is_empty() { &others } else { &self }.endpoints.clone();
+        let Credentials { ca, ca_pem, .. } =
+            if self.ca.is_some() || self.ca_pem.is_some() { &self } else { &others }.clone();
         if !self.name_a_user() {
-            return Credentials { ca, password: self.password.or(others.password), ..others };
+            return Credentials { endpoints, ca, ca_pem, password: self.password.or(others.password), ..others };
         }
         let same_user = others.user.is_none() || others.user == self.user;
-        Credentials { ca, password: self.password.or(others.password.filter(|_| same_user)), ..self }
+        Credentials { endpoints, ca, ca_pem, password: self.password.or(others.password.filter(|_| same_user)), ..self }
+    }
+
+    /// Returns whether the credentials include a CA or a certificate, either of which enables TLS.
+    pub fn use_tls(&self) -> bool {
+        self.ca.is_some() || self.ca_pem.is_some() || self.cert.is_some()
     }
 }
 

@@ -100,12 +100,14 @@ impl Client {
     /// Connects to a cluster through one of the given gRPC endpoints (`HOST:PORT`).
     ///
     /// Other members that are currently reachable are added as endpoints. The CA and credentials come from
-    /// [`Credentials::find`].
+    /// [`Credentials::find`], and so do the endpoints if none are given.
     ///
     /// # Errors
     /// Returns an error if no endpoint responds or the credentials are unusable.
     pub async fn connect(endpoints: impl IntoIterator<Item = impl Into<String>>) -> Result<Client, Error> {
-        Client::connect_with(endpoints, Security::new(&Credentials::find(None)?)?).await
+        let (given, credentials) = (Vec::from_iter(endpoints.into_iter().map(Into::into)), Credentials::find(None)?);
+        let security = Security::new(&credentials)?;
+        Client::connect_with(if given.is_empty() { credentials.endpoints } else { given }, security).await
     }
 
     /// Connects like [`Client::connect`], but with the given TLS settings and credentials.
@@ -133,7 +135,9 @@ impl Client {
         // From this machine, a member's peer address may be unreachable or belong to a different cluster.
         let members = status.members.iter().map(async |member| {
             let member_status = status_of(&self.connection, &member.addr).await?;
-            (member_status.cluster_id == *cluster).then(|| member.addr.clone())
+            // A node serves the users of its machine without credentials, but other nodes do not.
+            let serves_caller = status.is_status_only || !member_status.is_status_only;
+            (member_status.cluster_id == *cluster && serves_caller).then(|| member.addr.clone())
         });
         Ok(Client { connection: self.connection.with(join_all(members).await.into_iter().flatten()) })
     }

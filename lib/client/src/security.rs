@@ -109,6 +109,8 @@ pub fn read_pem_file(path: &Path) -> Result<(PemFile, Vec<u8>), Error> {
 fn tls_config(credentials: &Credentials, accepts_version_1: bool) -> Result<ClientConfig, Error> {
     let read = |path: &Option<PathBuf>| path.as_deref().map(|path| Ok::<_, Error>(read_pem_file(path)?.0)).transpose();
     let (ca, identity) = (read(&credentials.ca)?, read(&credentials.cert)?);
+    let inline = credentials.ca_pem.as_ref().map(|text| PemFile::parse(text.as_bytes())).transpose();
+    let ca = ca.or(inline.map_err(|reason| Error::Other(format!("ca_pem in the credentials file {reason}")))?);
     let name = |path: &Option<PathBuf>| path.as_deref().map_or("this system".into(), |path| path.display().to_string());
     let is_exempt = |it: &&PemFile| accepts_version_1 && it.certificate() == Err(PemError::Version1);
     if let Some(identity) = identity.as_ref().filter(|it| !is_exempt(it)) {
@@ -194,7 +196,7 @@ impl Security {
     /// # Errors
     /// Returns an error if a file is unusable or the credentials are incomplete.
     pub fn new(credentials: &Credentials) -> Result<Security, Error> {
-        if credentials.ca.is_some() || credentials.cert.is_some() {
+        if credentials.use_tls() {
             return Security::with_tls(credentials);
         }
         Ok(Security { authorization: authorization_header(credentials)?, ..Security::default() })

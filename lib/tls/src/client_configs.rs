@@ -12,32 +12,27 @@ use webpki::EndEntityCert;
 
 /// The configurations for the clients of a port.
 pub(crate) struct PortConfigs {
-    own: ClientConfigs,
+    own: Option<ClientConfigs>,
     public: Option<ClientConfigs>,
 }
 
 impl PortConfigs {
     pub(crate) fn new(
-        own: &PemFile,
+        own: Option<&PemFile>,
         public: Option<&PemFile>,
         verifier: &Arc<dyn ClientCertVerifier>,
     ) -> Result<PortConfigs, PemError> {
-        let public = public.map(|public| ClientConfigs::new(public, verifier)).transpose()?;
-        Ok(PortConfigs { own: ClientConfigs::new(own, verifier)?, public })
-    }
-
-    /// Returns a configuration that works for any client.
-    pub(crate) fn general(&self) -> Arc<ServerConfig> {
-        self.public.as_ref().unwrap_or(&self.own).all_groups.clone()
+        let build = |file: Option<&PemFile>| file.map(|file| ClientConfigs::new(file, verifier)).transpose();
+        Ok(PortConfigs { own: build(own)?, public: build(public)? })
     }
 
     /// Returns the configuration with the public certificate, unless only the other is valid for the requested name.
-    pub(crate) fn select(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
-        let public = self
-            .public
-            .as_ref()
-            .filter(|public| requested_name(hello).is_none_or(|name| public.covers(&name) || !self.own.covers(&name)));
-        public.unwrap_or(&self.own).select(hello)
+    pub(crate) fn select(&self, hello: &ClientHello<'_>) -> Option<Arc<ServerConfig>> {
+        let own = self.own.as_ref()?;
+        let is_preferred = |public: &&ClientConfigs| {
+            requested_name(hello).is_none_or(|name| public.covers(&name) || !own.covers(&name))
+        };
+        Some(self.public.as_ref().filter(is_preferred).unwrap_or(own).select(hello))
     }
 }
 

@@ -64,6 +64,13 @@ pub(crate) fn common_name(subject: &[u8]) -> Option<&str> {
     str::from_utf8(name.content).ok()
 }
 
+/// Encodes a distinguished name that consists of a common name.
+pub(crate) fn distinguished_name(common_name: &str) -> Option<Vec<u8>> {
+    const SET: u8 = 0x31;
+    let attribute = encode(SEQUENCE, &[COMMON_NAME, &encode(STRINGS[0], &[common_name.as_bytes()])?])?;
+    encode(SEQUENCE, &[&encode(SET, &[&attribute])?])
+}
+
 /// Returns the `SubjectPublicKeyInfo` of a certificate if it is of X.509 version 1, which has no version field.
 pub(crate) fn version_1_public_key(certificate: &[u8]) -> Option<&[u8]> {
     let [signed] = fields(certificate)?;

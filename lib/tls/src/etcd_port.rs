@@ -2,7 +2,7 @@
 
 use crate::chain::Authorities;
 use crate::client_configs::PortConfigs;
-use crate::verify::client_verifier;
+use crate::verify::{ClientVerifier, client_verifier};
 use crate::{Certificate, NodeTls, PemError, PemFile, Validity};
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -43,18 +43,18 @@ impl EtcdPort {
     /// Builds the configurations. They present `for_etcd` if it is given, and otherwise the same certificates as the
     /// other ports. They accept clients from the node's CAs and from `client_cas`.
     pub(crate) fn new(
-        own: &PemFile,
-        public: Option<&PemFile>,
+        (own, public): (Option<&PemFile>, Option<&PemFile>),
+        authorities: &[CertificateDer<'static>],
         for_etcd: Option<&PemFile>,
         client_cas: Option<Vec<CertificateDer<'static>>>,
     ) -> Result<EtcdPort, PemError> {
-        let trusted: Vec<_> = own.authorities.iter().chain(client_cas.iter().flatten()).cloned().collect();
-        let verifier = client_verifier(&trusted)?;
+        let trusted: Vec<_> = authorities.iter().chain(client_cas.iter().flatten()).cloned().collect();
+        let verifier = ClientVerifier::trusting(&trusted)?;
         let mut expiring = Vec::new();
         let configs = match for_etcd {
             Some(file) => {
                 expiring.push((EtcdExpiring::Server, file.server_validity()?));
-                PortConfigs::new(file, None, &verifier)?
+                PortConfigs::new(Some(file), None, &verifier)?
             }
             None => PortConfigs::new(own, public, &verifier)?,
         };
@@ -85,7 +85,7 @@ impl NodeTls {
     }
 
     /// Like [`NodeTls::for_client`], but for a client of the etcd port.
-    pub fn for_etcd_client(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
+    pub fn for_etcd_client(&self, hello: &ClientHello<'_>) -> Option<Arc<ServerConfig>> {
         self.etcd.as_ref().map_or_else(|| self.for_client(hello), |port| port.configs.select(hello))
     }
 
@@ -99,11 +99,13 @@ impl NodeTls {
         let now = UnixTime::since_unix_epoch(Duration::from_secs(now_unix_s));
         let is_trusted_by = |by: &dyn ClientCertVerifier| by.verify_client_cert(first, intermediates, now).is_ok();
         let mut certificate = Certificate::read(first)?;
-        if certificate.identity.take().is_some() && is_trusted_by(&*self.verifier.clients) {
+        if certificate.identity.take().is_some()
+            && self.own.as_ref().is_some_and(|own| is_trusted_by(&*own.verifier.clients))
+        {
             return self.client_certificate(chain);
         }
         if is_trusted_by(&*cas.verifier) {
-            certificate.is_common_name_trusted = true;
+            certificate.is_from_etcd_ca = true;
             // SEC-17
             let first = cas.authorities.first_to_expire(chain, KeyUsage::client_auth());
             certificate.expires_unix_s = first.map_or(0, |first| first.until_unix_s);

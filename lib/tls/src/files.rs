@@ -1,7 +1,10 @@
 //! Builds a node's TLS configurations from the files that its settings name.
 
+use crate::NodeCertificate;
+use crate::client_configs::PortConfigs;
 use crate::etcd_port::EtcdPort;
 use crate::pem_file::{KeyProblem, pem_error};
+use crate::verify::ClientVerifier;
 use crate::{NodeTls, PemError, PemFile};
 use mareedb_planted::planted;
 use rustls::pki_types::CertificateDer;
@@ -56,32 +59,44 @@ fn authorities(files: &Files, setting: &'static str) -> Result<Option<Vec<Certif
 }
 
 impl NodeTls {
-    /// Like [`NodeTls::new`], but for all certificate files of a node, including those of the etcd port.
+    /// Validates the certificate files of node `name`, and builds its configurations. Without `tls.file`, these present
+    /// `generated`, the certificate from the cluster's own CA. That CA identifies neither nodes nor users.
     ///
     /// # Errors
     /// Returns an error if a file is unusable, or if the files do not belong together.
-    pub fn from_files(files: &Files, cluster: &str, name: &str, now_unix_s: u64) -> Result<NodeTls, FileError> {
-        let own = with_key(files, "tls.file", "tls.key_file")?;
-        let mut own = own.ok_or_else(|| blame("tls.file")(pem_error("is missing")))?;
+    pub fn from_files(
+        files: &Files,
+        generated: Option<&PemFile>,
+        cluster: &str,
+        name: &str,
+        now_unix_s: u64,
+    ) -> Result<NodeTls, FileError> {
+        let mut file = with_key(files, "tls.file", "tls.key_file")?;
         // The chain in `tls.file` is then only presented, and adds nothing to the trusted CAs.
-        if let Some(trusted) = authorities(files, "tls.ca_file")? {
-            own.authorities = trusted;
+        if let (Some(file), Some(trusted)) = (&mut file, authorities(files, "tls.ca_file")?) {
+            file.authorities = trusted;
         }
         let parse_public = |bytes: &Vec<u8>| PemFile::parse(bytes).and_then(|it| it.own().map(drop).map(|()| it));
         let public = files.get("tls.public_file").map(parse_public).transpose().map_err(blame("tls.public_file"))?;
         let for_etcd = with_key(files, "etcd.cert_file", "etcd.key_file")?;
         // SEC-18: these CAs are given only to the etcd port.
         let client_cas = authorities(files, "etcd.client_ca_file")?;
-        planted!(ClientCaAdmitsNodes => own.authorities.extend(client_cas.iter().flatten().cloned()));
+        planted!(ClientCaAdmitsNodes => for file in file.iter_mut() {
+            file.authorities.extend(client_cas.iter().flatten().cloned());
+        });
 
-        let mut node = NodeTls::new(&own, public.as_ref(), cluster, name, now_unix_s).map_err(blame("tls.file"))?;
-        if for_etcd.is_some() || client_cas.is_some() {
-            let port = EtcdPort::new(&own, public.as_ref(), for_etcd.as_ref(), client_cas);
-            let port = port.map_err(blame("etcd.cert_file"))?;
-            node.expires_unix_s =
-                port.expiring.iter().map(|(_, it)| it.until_unix_s).fold(node.expires_unix_s, u64::min);
-            node.etcd = Some(port);
-        }
-        Ok(node)
+        let own = file.as_ref().map(|file| NodeCertificate::new(file, cluster, name, now_unix_s));
+        let own = own.transpose().map_err(blame("tls.file"))?;
+        let trusted = own.as_ref().map_or(&[][..], |own| &own.authorities);
+        let (presented, public) = (file.as_ref().or(generated), public.as_ref());
+        let configs = ClientVerifier::trusting(trusted).and_then(|it| PortConfigs::new(presented, public, &it));
+        let has_etcd_files = for_etcd.is_some() || client_cas.is_some();
+        let etcd = has_etcd_files.then(|| EtcdPort::new((presented, public), trusted, for_etcd.as_ref(), client_cas));
+        Ok(NodeTls {
+            own,
+            public: public.map(PemFile::server_validity).transpose().map_err(blame("tls.public_file"))?,
+            configs: configs.map_err(blame("tls.file"))?,
+            etcd: etcd.transpose().map_err(blame("etcd.cert_file"))?,
+        })
     }
 }

@@ -61,14 +61,16 @@ impl fmt::Display for Identity {
 pub struct Certificate {
     /// The identity, or `None` unless the certificate contains exactly one.
     pub identity: Option<Identity>,
+    /// Whether the certificate claims no CA, so that only its fingerprint can identify a user.
+    pub is_credential: bool,
     /// SHA-256 of the certificate, in hexadecimal.
     pub fingerprint: String,
     /// SHA-256 of each alternative encoding that the holder can derive without the CA's key.
     other_fingerprints: Vec<String>,
     /// The subject's common name, or `None` unless it has exactly one.
     common_name: Option<String>,
-    /// Whether a CA that may name users by their common name has issued the certificate.
-    pub(crate) is_common_name_trusted: bool,
+    /// Whether a CA in `etcd.client_ca_file` has issued the certificate.
+    pub is_from_etcd_ca: bool,
     not_before_unix_s: u64,
     /// Last second of validity, in Unix time.
     pub expires_unix_s: u64,
@@ -89,7 +91,8 @@ impl Certificate {
         let parsed = EndEntityCert::try_from(der).ok()?;
         // SEC-4: a certificate must contain exactly one identity.
         let mut names = parsed.valid_uri_names().filter_map(Identity::parse);
-        let identity = names.next().filter(|_| names.next().is_none());
+        let is_credential = crate::der::common_name(parsed.issuer()) == Some(crate::CREDENTIAL_ISSUER);
+        let identity = names.next().filter(|_| names.next().is_none() && !is_credential);
         // webpki exposes the validity period only through its errors, so verify at times after and before the period.
         let error_at = |unix_s| {
             let at = UnixTime::since_unix_epoch(Duration::from_secs(unix_s));
@@ -104,10 +107,11 @@ impl Certificate {
         };
         Some(Certificate {
             identity,
+            is_credential,
             fingerprint: fingerprint(der),
             other_fingerprints: crate::der::other_encodings(der).iter().map(|other| fingerprint(other)).collect(),
             common_name: crate::der::common_name(parsed.subject()).map(str::to_owned),
-            is_common_name_trusted: false,
+            is_from_etcd_ca: false,
             not_before_unix_s,
             expires_unix_s: not_after.as_secs(),
         })
@@ -127,7 +131,7 @@ impl Certificate {
     /// Returns the user that the common name stands for. Only a result of [`crate::NodeTls::etcd_client_certificate`]
     /// can have one.
     pub fn user_by_common_name(&self) -> Option<&str> {
-        self.common_name.as_deref().filter(|_| self.is_common_name_trusted)
+        self.common_name.as_deref().filter(|_| self.is_from_etcd_ca)
     }
 
     /// Returns the name in the certificate if its identity has the given kind and cluster.

@@ -8,7 +8,10 @@ mod der;
 mod etcd_port;
 mod files;
 mod identity;
+#[cfg(feature = "issue")]
+pub mod issue;
 mod node;
+mod peers;
 mod pem_file;
 #[cfg(test)]
 mod tests;
@@ -18,7 +21,8 @@ pub use chain::Validity;
 pub use etcd_port::EtcdExpiring;
 pub use files::{FileError, Files};
 pub use identity::{Certificate, Identity, Kind};
-pub use node::{Expiring, GRACE_S, NodeTls, PEER_PROTOCOL, address_hint};
+pub use node::{Expiring, GRACE_S, NodeCertificate, NodeTls, address_hint};
+pub use peers::{CERTIFICATE_AND_KEY_PROTOCOL, KEY_PROTOCOL, PEER_PROTOCOL, PeerConfigs};
 pub use pem_file::{FILE_BYTES_MAX, PemError, PemFile};
 pub use rustls;
 
@@ -29,6 +33,9 @@ use rustls::pki_types::CertificateDer;
 use rustls::{AlertDescription, CertificateError, ClientConfig, Error, RootCertStore};
 use std::io::{self, Read, Write};
 use std::sync::Arc;
+
+/// The common name of the issuer of every [credential](Certificate::is_credential).
+const CREDENTIAL_ISSUER: &str = "Maree-DB credential";
 
 /// Returns the crypto provider. It is always passed explicitly, because rustls has no default if a program links two.
 #[expect(deprecated, reason = "ring has no post-quantum key exchange: docs/adr/0043")]
@@ -107,6 +114,11 @@ pub fn tls_error(error: &io::Error) -> Option<&Error> {
 /// Returns whether the peer responded to the handshake with data that is not TLS.
 pub fn is_plaintext(error: &Error) -> bool {
     matches!(error, Error::InvalidMessage(_))
+}
+
+/// Returns whether the peer does not support the kind of connection that was offered.
+pub fn is_unsupported(error: &Error) -> bool {
+    is_plaintext(error) || *error == Error::AlertReceived(AlertDescription::NoApplicationProtocol)
 }
 
 /// The cause of a failed handshake, as far as it determines the remedy.

@@ -4,9 +4,9 @@ use crate::client_configs::PortConfigs;
 use crate::etcd_port::EtcdPort;
 use crate::pem_file::pem_error;
 use crate::verify::NodeVerifier;
+use crate::{CERTIFICATE_AND_KEY_PROTOCOL, PEER_PROTOCOL, PeerConfigs};
 use crate::{Certificate, Kind, PemError, PemFile, Validity, provider};
 use mareedb_planted::planted;
-use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ClientHello;
 use rustls::server::danger::ClientCertVerifier;
@@ -16,8 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use webpki::KeyUsage;
 
-/// The ALPN protocol of peer connections, on which both sides present their node certificates.
-pub const PEER_PROTOCOL: &[u8] = b"mareedb-peer";
 /// The start of an [`address_hint`].
 const ADDRESS_PREFIX: &str = "mareedb-ip=";
 /// Grace period, in seconds, during which nodes still accept each other's expired certificates.
@@ -34,25 +32,26 @@ pub enum Expiring {
     Public,
 }
 
-/// The TLS configurations built from a node's validated certificate files.
-pub struct NodeTls {
-    /// Configuration for incoming client connections. Client certificates are optional.
-    /// [`NodeTls::for_client`] returns one that suits a particular client.
-    pub clients: Arc<ServerConfig>,
-    /// Configuration for incoming peer connections.
-    pub peers: Arc<ServerConfig>,
-    /// Configuration for outgoing peer connections.
-    pub dial: Arc<ClientConfig>,
-    /// The node's own certificate.
+/// A node's validated certificate from the operator's CA.
+pub struct NodeCertificate {
+    /// The configurations for peers, which need such a certificate too.
+    pub peers: PeerConfigs,
+    /// The certificate.
     pub certificate: Certificate,
-    /// The earliest expiry in `expiring` and [`NodeTls::etcd_expiring`], in Unix seconds.
-    pub expires_unix_s: u64,
-    /// The certificates that the node depends on, with their validity periods.
-    pub expiring: Vec<(Expiring, Validity)>,
+    /// The certificate, and any CA in its chain that expires before it.
+    pub(crate) expiring: Vec<(Expiring, Validity)>,
     /// The CAs that the node trusts.
     pub authorities: Vec<CertificateDer<'static>>,
     pub(crate) verifier: Arc<NodeVerifier>,
-    configs: PortConfigs,
+}
+
+/// The TLS configurations built from a node's validated certificate files.
+pub struct NodeTls {
+    /// The certificate in `tls.file`, if that is used.
+    pub own: Option<NodeCertificate>,
+    /// The validity of `tls.public_file`.
+    pub(crate) public: Option<Validity>,
+    pub(crate) configs: PortConfigs,
     /// The configurations of the etcd port, if they differ from those of the other ports.
     pub(crate) etcd: Option<EtcdPort>,
 }
@@ -99,19 +98,12 @@ fn own_certificate_error(error: Error) -> PemError {
     })
 }
 
-impl NodeTls {
-    /// Validates the certificate file of node `name` as its peers will, and builds the configurations. If `public` is
-    /// given, its certificate is presented to clients as [`NodeTls::for_client`] describes.
+impl NodeCertificate {
+    /// Validates the certificate file of node `name` as its peers will.
     ///
     /// # Errors
-    /// Returns an error if `own` is unusable, or if `public` has no private key.
-    pub fn new(
-        own: &PemFile,
-        public: Option<&PemFile>,
-        cluster: &str,
-        name: &str,
-        now_unix_s: u64,
-    ) -> Result<NodeTls, PemError> {
+    /// Returns an error if the file is unusable.
+    pub fn new(own: &PemFile, cluster: &str, name: &str, now_unix_s: u64) -> Result<NodeCertificate, PemError> {
         let (key, certificate) = own.own()?;
         let verifier = Arc::new(NodeVerifier::new(&own.authorities, cluster)?);
         if certificate.name_of(Kind::Node, cluster) != Some(name) {
@@ -127,45 +119,28 @@ impl NodeTls {
         verifier.verify_server(first, intermediates, now).map_err(own_certificate_error)?;
         verifier.verify_client_cert(first, intermediates, now).map_err(own_certificate_error)?;
 
-        let configs = PortConfigs::new(own, public, &verifier.clients)?;
-        let mut peers = ServerConfig::builder_with_provider(provider())
+        let accept = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(verifier.clone())
             .with_cert_resolver(own.resolver()?);
-        (peers.alpn_protocols, peers.send_tls13_tickets) = (vec![PEER_PROTOCOL.to_vec()], 0);
-        let mut dial = ClientConfig::builder_with_provider(provider())
+        let dial = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(verifier.clone())
             .with_client_cert_resolver(own.resolver()?);
-        dial.alpn_protocols = vec![PEER_PROTOCOL.to_vec()];
-        (dial.resumption, dial.enable_sni) = (Resumption::disabled(), false);
+        let peers = PeerConfigs::new(accept, dial, &[CERTIFICATE_AND_KEY_PROTOCOL, PEER_PROTOCOL]);
 
         let mut expiring = vec![(Expiring::Node, certificate.validity())];
         let first = verifier.authorities.first_to_expire(&key.cert, KeyUsage::client_auth());
         expiring
             .extend(first.filter(|first| *first != certificate.validity()).map(|first| (Expiring::Authority, first)));
-        if let Some(public) = public {
-            expiring.push((Expiring::Public, public.server_validity()?));
-        }
-        Ok(NodeTls {
-            clients: configs.general(),
-            peers: Arc::new(peers),
-            dial: Arc::new(dial),
-            certificate: certificate.clone(),
-            expires_unix_s: expiring.iter().map(|(_, it)| it.until_unix_s).min().unwrap_or_default(),
-            expiring,
-            authorities: own.authorities.clone(),
-            verifier,
-            configs,
-            etcd: None,
-        })
+        let (certificate, authorities) = (certificate.clone(), own.authorities.clone());
+        Ok(NodeCertificate { peers, certificate, expiring, authorities, verifier })
     }
 
-    /// Returns the configuration for the client that sent `hello`. It presents the public certificate, unless only the
-    /// node's own is valid for the name or the [`address_hint`] that the client sent.
-    pub fn for_client(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
-        self.configs.select(hello)
+    /// Returns when the certificate or a CA in its chain expires, in Unix seconds.
+    pub fn expires_unix_s(&self) -> u64 {
+        self.expiring.iter().map(|(_, it)| it.until_unix_s).min().unwrap_or_default()
     }
 
     /// Parses a client's certificate after a successful handshake. SEC-17: its expiry is capped at that of the first CA
@@ -176,5 +151,36 @@ impl NodeTls {
         planted!(CaExpiryIgnored => let first = Some(certificate.validity()));
         certificate.expires_unix_s = first.map_or(0, |first| first.until_unix_s);
         Some(certificate)
+    }
+}
+
+impl NodeTls {
+    /// Returns the configuration for the client that sent `hello`, or `None` if the node has no certificate. It presents
+    /// the public one, unless only the node's own is valid for the name or the [`address_hint`] that the client sent.
+    pub fn for_client(&self, hello: &ClientHello<'_>) -> Option<Arc<ServerConfig>> {
+        self.configs.select(hello)
+    }
+
+    /// Parses a client's certificate after a successful handshake.
+    pub fn client_certificate(&self, chain: &[CertificateDer<'_>]) -> Option<Certificate> {
+        let credential = Certificate::read(chain.first()?).filter(|it| it.is_credential);
+        credential.or_else(|| self.own.as_ref()?.client_certificate(chain))
+    }
+
+    /// Returns the operator's CAs for nodes and users.
+    pub fn authorities(&self) -> &[CertificateDer<'static>] {
+        self.own.as_ref().map_or(&[], |own| &own.authorities)
+    }
+
+    /// Returns the certificates in files that all ports depend on, with their validity periods.
+    pub fn expiring(&self) -> impl Iterator<Item = (Expiring, Validity)> {
+        let own = self.own.iter().flat_map(|own| &own.expiring).copied();
+        own.chain(self.public.map(|validity| (Expiring::Public, validity)))
+    }
+
+    /// Returns the earliest expiry of any certificate in a file, in Unix seconds.
+    pub fn expires_unix_s(&self) -> Option<u64> {
+        let etcd = self.etcd_expiring().iter().map(|(_, it)| it.until_unix_s);
+        self.expiring().map(|(_, it)| it.until_unix_s).chain(etcd).min()
     }
 }

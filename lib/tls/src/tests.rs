@@ -43,8 +43,8 @@ fn file(issuer: &Authority, uri: &str, until: u64) -> String {
     parts(issuer, &[uri], &[ServerAuth, ClientAuth], until).concat()
 }
 
-fn node_at(text: &str, now: u64) -> Result<NodeTls, PemError> {
-    NodeTls::new(&PemFile::parse(text.as_bytes())?, None, "prod", "node1", now)
+fn node_at(text: &str, now: u64) -> Result<NodeCertificate, PemError> {
+    NodeCertificate::new(&PemFile::parse(text.as_bytes())?, "prod", "node1", now)
 }
 
 fn error_message(text: &str) -> String {
@@ -52,12 +52,12 @@ fn error_message(text: &str) -> String {
 }
 
 /// Runs a peer handshake with `server`, presenting the PEM file `text` without validating it first.
-fn handshake(server: &NodeTls, text: &str) -> Result<(), Error> {
-    let mut dial = (*server.dial).clone();
+fn handshake(server: &NodeCertificate, text: &str) -> Result<(), Error> {
+    let mut dial = (*server.peers.dial).clone();
     dial.client_auth_cert_resolver = PemFile::parse(text.as_bytes()).unwrap().resolver().unwrap();
     let mut ends: [Connection; 2] = [
         ClientConnection::new(dial.into(), "any".try_into().unwrap())?.into(),
-        ServerConnection::new(server.peers.clone())?.into(),
+        ServerConnection::new(server.peers.accept.clone())?.into(),
     ];
     while ends.iter().any(|end| end.is_handshaking()) {
         let mut bytes = Vec::new();
@@ -85,7 +85,7 @@ fn pem_order_and_whitespace_are_tolerated() {
         format!("{}{}{}", key.trim(), own.trim(), ca.trim()),
         format!("Bag Attributes\n    {}", whole.replace('\n', " \n    ")),
     ] {
-        assert_eq!(node_at(&text, now()).unwrap().expires_unix_s, until);
+        assert_eq!(node_at(&text, now()).unwrap().expires_unix_s(), until);
     }
 }
 
@@ -168,7 +168,10 @@ fn sec_17_certificate_expiry_is_capped_by_its_ca_chain() {
         let text = [file(&intermediate, NODE1, year), root.pem(), unrelated.pem()].concat();
         let node = node_at(&text, now()).unwrap();
         let expiries: Vec<_> = node.expiring.iter().map(|(kind, it)| (*kind, it.until_unix_s)).collect();
-        assert_eq!((node.expires_unix_s, expiries), (soon, vec![(Expiring::Node, year), (Expiring::Authority, soon)]));
+        assert_eq!(
+            (node.expires_unix_s(), expiries),
+            (soon, vec![(Expiring::Node, year), (Expiring::Authority, soon)])
+        );
         assert!(node_at(&text, soon + GRACE_S).is_ok() && node_at(&text, soon + GRACE_S + 1).is_err());
         for (issuer, until) in [(&intermediate, soon), (&unrelated, now() + DAY_S)] {
             let user = certificates(&file(issuer, "mareedb:user:prod:anna", year));
@@ -185,7 +188,7 @@ fn sec_17_a_ca_that_has_expired_issues_nothing_valid() {
     params.subject_alt_names = vec![SanType::URI(NODE1.try_into().unwrap())];
     params.not_before = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(expired_at + 60);
     let text = [key.serialize_pem(), params.signed_by(&key, &root).unwrap().pem(), root.pem()].concat();
-    assert_eq!(node_at(&text, now()).unwrap().expires_unix_s, expired_at);
+    assert_eq!(node_at(&text, now()).unwrap().expires_unix_s(), expired_at);
     assert!(node_at(&text, expired_at + GRACE_S + 1).is_err());
 }
 
@@ -267,9 +270,9 @@ fn client_certificate(issuer: &Authority, names: &[&str], uris: &[&str]) -> Cert
 fn sec_18_the_ca_of_etcd_clients_names_users_by_common_name_and_admits_no_node() {
     let (ours, theirs, until) = (authority("ours"), authority("etcd-ca"), now() + DAY_S);
     let files = files(&[("tls.file", &file(&ours, NODE1, until)), ("etcd.client_ca_file", &theirs.pem())]);
-    let node = NodeTls::from_files(&files, "prod", "node1", now()).unwrap();
-    assert_eq!(handshake(&node, &file(&ours, "mareedb:node:prod:node2", until)), Ok(()));
-    let forged = handshake(&node, &file(&theirs, "mareedb:node:prod:node2", until));
+    let node = NodeTls::from_files(&files, None, "prod", "node1", now()).unwrap();
+    assert_eq!(handshake(node.own.as_ref().unwrap(), &file(&ours, "mareedb:node:prod:node2", until)), Ok(()));
+    let forged = handshake(node.own.as_ref().unwrap(), &file(&theirs, "mareedb:node:prod:node2", until));
     assert_eq!(forged, Err(CertificateError::UnknownIssuer.into()), "SEC-18");
 
     let names = |issuer: &Authority, names: &[&str], uris: &[&str]| {
@@ -293,7 +296,7 @@ fn an_error_in_separate_files_names_the_setting() {
     let load = |change: &[(&str, &str)]| {
         let mut all = files(&[("tls.file", &chain), ("tls.key_file", &key), ("tls.ca_file", &ca)]);
         all.extend(files(change));
-        NodeTls::from_files(&all, "prod", "node1", now()).map(drop)
+        NodeTls::from_files(&all, None, "prod", "node1", now()).map(drop)
     };
     assert_eq!(load(&[]), Ok(()));
     for (changed, text, blamed, cause) in [

@@ -2,7 +2,7 @@
 //! never by its address.
 
 use crate::chain::Authorities;
-use crate::{Certificate, GRACE_S, Kind, PemError, provider};
+use crate::{CREDENTIAL_ISSUER, Certificate, GRACE_S, Kind, PemError, provider};
 use mareedb_planted::planted;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor};
@@ -150,6 +150,71 @@ impl ClientCertVerifier for NodeVerifier {
         self.verify(end_entity, intermediates, now, KeyUsage::client_auth(), |at| {
             self.clients.verify_client_cert(end_entity, intermediates, at)
         })
+    }
+
+    handshake_signatures!();
+}
+
+/// The verifier of a client's handshake. It accepts no certificate, one from a trusted CA, or any credential, whose
+/// fingerprint is checked with each request.
+#[derive(Debug)]
+pub(crate) struct ClientVerifier {
+    authorities: Option<Arc<dyn ClientCertVerifier>>,
+    /// The issuers that are named to clients. A browser would offer all of its certificates if there were none.
+    issuers: Vec<DistinguishedName>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ClientVerifier {
+    pub(crate) fn trusting(authorities: &[CertificateDer<'static>]) -> Result<Arc<dyn ClientCertVerifier>, PemError> {
+        let authorities = (!authorities.is_empty()).then(|| client_verifier(authorities)).transpose()?;
+        let issuers = authorities.iter().flat_map(|it| it.root_hint_subjects()).cloned();
+        let issuers = issuers.chain(crate::der::distinguished_name(CREDENTIAL_ISSUER).map(Into::into)).collect();
+        Ok(Arc::new(ClientVerifier { authorities, issuers, algorithms: provider().signature_verification_algorithms }))
+    }
+}
+
+impl ClientCertVerifier for ClientVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &self.issuers
+    }
+
+    fn verify_client_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        if Certificate::read(end_entity).is_some_and(|it| it.is_credential) {
+            return Ok(ClientCertVerified::assertion());
+        }
+        let authorities = self.authorities.as_ref().ok_or(CertificateError::UnknownIssuer)?;
+        authorities.verify_client_cert(end_entity, intermediates, now)
+    }
+
+    handshake_signatures!();
+}
+
+/// A verifier that accepts any server, because that has to prove its key after the handshake.
+#[derive(Debug)]
+pub(crate) struct UnverifiedServer {
+    pub(crate) algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for UnverifiedServer {
+    fn verify_server_cert(
+        &self,
+        _end_entity: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _address: &ServerName<'_>,
+        _ocsp: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
     }
 
     handshake_signatures!();

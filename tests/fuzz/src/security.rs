@@ -1,9 +1,10 @@
-//! Fuzzes certificate and credential files, the `authorization` header, the policy and policy changes.
+//! Fuzzes certificate and credential files, key proofs, the `authorization` header, the policy and policy changes.
 
 use mareedb_api::v1;
 use mareedb_client::Credentials;
 use mareedb_gatewayd::auth::{Credential, Policy, Secrets, apply};
-use mareedb_tls::{Certificate, Identity, NodeTls, PemFile};
+use mareedb_gatewayd::tls::key_proof::{Challenge, PROOF_BYTES};
+use mareedb_tls::{Certificate, Identity, NodeCertificate, PemFile};
 use prost::Message;
 use std::path::Path;
 
@@ -25,14 +26,15 @@ pub fn run(bytes: &[u8]) {
         return;
     };
     let text = String::from_utf8_lossy(bytes);
-    match selector % 7 {
-        0 => drop(PemFile::parse(bytes).and_then(|own| NodeTls::new(&own, None, "mareedb", "node1", 1_800_000_000))),
+    match selector % 8 {
+        0 => drop(PemFile::parse(bytes).and_then(|own| NodeCertificate::new(&own, "mareedb", "node1", 1_800_000_000))),
         1 => drop(Certificate::read(&bytes.into())),
         2 => assert!(Identity::parse(&text).is_none_or(|it| it.to_string() == text)),
         3 => drop(Credential::parse(bytes)),
         4 => drop(Credentials::parse(&text, Path::new("/"))),
         5 => drop(Policy::decode(bytes.to_vec().into())),
-        _ => changes(bytes),
+        6 => changes(bytes),
+        _ => drop(Challenge([0; 32]).verify(bytes)),
     }
 }
 
@@ -44,6 +46,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         r#"{"add_user":{"name":"b","grant":{"roles":["a"]}}}"#,
         r#"{"change_role":{"name":"a","revoke":{"powers":["admin"]}}}"#,
         r#"{"close":{"roles":["a"],"powers":["monitor"]}}"#,
+        r#"{"close_with_defaults":true}"#,
+        r#"{"change_user":{"name":"local","grant":{"roles":["a"]}}}"#,
         r#"{"import":{"mode":"closed","anonymous":{"write":[""]}}}"#,
     ];
     vec![
@@ -53,6 +57,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         b"\x03Bearer maree_0123456789ab_00".to_vec(),
         b"\x04ca = 'ca.pem'\ntoken = \"maree_\"".to_vec(),
         [vec![5], policy.encode_to_vec()].concat(),
+        vec![7; 1 + PROOF_BYTES],
         format!("\x06{}", changes.join("\n")).into(),
     ]
 }

@@ -351,13 +351,14 @@ pub fn seeds() -> Vec<Vec<u8>> {
             me: Box::new(identity("node1")),
             targets: vec![Target { addr: "a:1".into(), node: Some(NodeId(2)), member: None }],
             recovered_from: vec![RandomId(3)],
+            keyring: Box::default(),
         },
     ];
     let peer_in = [
         PeerIn::Frame { from: Box::new(hello()), frame: Bytes::from_static(b"f") },
         PeerIn::Down { addr: "a:1".into(), reason: DownReason::Refused },
     ];
-    let peer_out = [PeerOut::Frame { addr: "a:1".into(), frame: Bytes::from_static(b"f") }];
+    let peer_out = [PeerOut::Frame { addr: "a:1".into(), is_public: true, frame: Bytes::from_static(b"f") }];
     let read_call = [ReadCall { call: 1, wait_ms: 10, awaits_revision: true, read: Read::Keys(read) }];
     let read_reply = [
         ReadReply::Keys { call: 1, result: Ok(read_response()) },

@@ -145,7 +145,7 @@ fn turn(cluster: &Rc<Cluster>, number: usize, rings: &mut Rings) -> Result<bool,
         let channel = if bulk { &mut rings.bulk } else { &mut rings.peer };
         while let Some((message, end)) = channel.1.try_recv::<PeerOut>()? {
             channel.1.release(end);
-            let PeerOut::Frame { addr, frame } = message;
+            let PeerOut::Frame { addr, frame, .. } = message;
             if !idle_partitions::is_lost_report(cluster, number, &frame)
                 && !migration::is_unknown_frame(cluster, number, &frame)
                 && !missed_split::is_lost(cluster, number, &addr, &frame)

@@ -417,7 +417,7 @@ fn a_node_joins_despite_a_forged_snapshot_and_another_leaves() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_requires_auth_approves_only_nodes_that_also_require_it() {
-    let mut testbed = test_cluster(8, "").protected_by(Protection::Tls);
+    let mut testbed = test_cluster(8, crate::security::OPEN).protected_by(Protection::Tls);
     testbed.cluster.set_bft_mode().unwrap();
     let mut new = take_spare_node(&mut testbed);
     let testbed = healthy(testbed).await;

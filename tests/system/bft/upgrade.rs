@@ -22,7 +22,7 @@ async fn validators_of_the_latest_release_and_of_this_build_form_a_quorum() {
         replace(&mut testbed, index, &this_server(), &load).await;
     }
     // MEM-6, BFT-20: the format level rises once a quorum has approved.
-    let (nodes, finalize) = (&testbed.cluster.nodes, ["cluster", "finalize"]);
+    let (nodes, finalize) = (&testbed.cluster.nodes, ["cluster", "finalize", "--stay-open"]);
     let can_finalize = |status: &Value| status["notices"].to_string().contains("UPGRADE_CAN_BE_FINISHED");
     for node in &nodes[..QUORUM] {
         await_json(node, "/v1/cluster", can_finalize).await;

@@ -31,7 +31,8 @@ fn hosts(count: u8) -> Option<(Segment, TestCluster)> {
 
 fn write_config(node: &Node, text: &str) {
     let data = node.data.display();
-    let text = format!("[server]\ndata_dir = \"{data}\"\n{text}");
+    // For the nodes, this process is on another machine.
+    let text = format!("{}[server]\ndata_dir = \"{data}\"\n{text}", crate::security::OPEN);
     fs::write(&node.config, text).expect("the configuration file should be accessible");
 }
 

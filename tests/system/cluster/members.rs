@@ -237,7 +237,9 @@ async fn a_cluster_is_recovered_from_a_learner() {
     // This module's helpers send their commands to the first node.
     testbed.cluster.nodes.swap(0, 3);
     assert_eq!(lines(&testbed, &["get", "kept"]), ["1"]);
+    let hosts = Vec::from_iter(testbed.cluster.nodes[..3].iter().map(|node| node.host));
     for (index, members) in [(1, 2), (2, 3)] {
+        testbed.cluster.nodes[index].set_peers(&hosts).expect("the configuration should be writable");
         restart_empty(&mut testbed.cluster.nodes[index]);
         add(&testbed, index, &[], members);
     }

@@ -44,14 +44,18 @@ async fn lost_members_learn_of_the_recovery_even_if_the_survivor_was_replaced() 
     let mut testbed = with_spares(4);
     form_cluster(&mut testbed).await;
     let [first, second, third, fourth] = &mut testbed.cluster.nodes[..] else { unreachable!() };
-    [&mut *first, second, third].into_iter().for_each(|node| node.kill9().unwrap());
+    [&mut *first, &mut *second, &mut *third].into_iter().for_each(|node| node.kill9().unwrap());
     recover(first);
     await_json(first, "/v1/cluster", |status| status["verdict"] == "healthy").await;
     fourth.start().unwrap();
     run_ok(first, &["cluster", "add-node", &fourth.peer_addr(), "--replace", "node1"]);
     await_reason(first, "REMOVED").await;
     restart_empty(first);
-    run_ok(fourth, &["cluster", "add-node", &first.peer_addr()]);
+    // FORM-7
+    assert!(crate::support::run(fourth, &["cluster", "add-node", &first.peer_addr()], 1).contains("to cluster.peers"));
+    stop(first);
+    first.set_peers(&[second.host, third.host, fourth.host]).unwrap();
+    first.start().unwrap();
     await_members(&testbed, 0, &["node4", "node1"]).await;
     testbed.cluster.start_all().unwrap();
     for lost in &testbed.cluster.nodes[1..3] {

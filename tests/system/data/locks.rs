@@ -167,7 +167,7 @@ async fn lock_request_leaves_the_queue_when_its_client_disconnects() {
     let mut queue = db.watch(mareedb_client::prefix("job/")).await.unwrap();
     for query in ["ttl_ms=3600000&wait_ms=60000".into(), format!("lease={}&wait_ms=500", second.id())] {
         let mut stream = std::net::TcpStream::connect(testbed.cluster.nodes[0].rest()).unwrap();
-        write!(stream, "POST /v1/locks/job?{query} HTTP/1.1\r\nhost: db\r\ncontent-length: 0\r\n\r\n").unwrap();
+        write!(stream, "POST /v1/locks/job?{query} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 0\r\n\r\n").unwrap();
         assert!(next(&mut queue).await[0].item.is_some());
         drop(stream);
         assert!(next(&mut queue).await[0].item.is_none());

@@ -15,7 +15,7 @@ async fn unread_watch(node: &Node, key: &str) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(4096).unwrap();
     let mut stream = socket.connect(node.rest()).await.unwrap();
-    stream.write_all(format!("GET /v1/watch?key={key} HTTP/1.1\r\nHost: node\r\n\r\n").as_bytes()).await.unwrap();
+    stream.write_all(format!("GET /v1/watch?key={key} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes()).await.unwrap();
     let mut status = [0; 12];
     stream.read_exact(&mut status).await.unwrap();
     assert_eq!(&status, b"HTTP/1.1 200");

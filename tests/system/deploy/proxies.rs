@@ -1,7 +1,7 @@
 //! Tests HAProxy and nginx with the settings in docs/proxies.md. No request fails during a rolling restart of three
 //! nodes, although the clients do not retry.
 
-use crate::support::{TIMEOUT, TestCluster, await_healthy, block_on, healthy_three, poll_until};
+use crate::support::{TIMEOUT, TestCluster, await_healthy, block_on, healthy, poll_until, test_cluster};
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::http::Client;
@@ -91,7 +91,7 @@ async fn run_client(index: usize, proxy: SocketAddr, traffic: Arc<Traffic>) -> V
 }
 
 async fn rolling_restart_behind(start: impl FnOnce(&TestCluster, SocketAddr, &Path) -> Option<Proxy>) {
-    let mut testbed = healthy_three().await;
+    let mut testbed = healthy(test_cluster(3, crate::security::OPEN)).await;
     let dir = tempfile::tempdir().unwrap();
     let listen = SocketAddr::new(testbed.cluster.nodes[0].rest().ip(), 8088);
     let Some(_proxy) = start(&testbed, listen, dir.path()) else {

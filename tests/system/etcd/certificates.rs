@@ -71,10 +71,12 @@ async fn sec_18_etcd_clients_keep_the_certificates_of_kubeadm() {
     let testbed = serving_etcd(testbed).await;
     let fixture = Fixture { testbed: &testbed, ours, theirs };
 
-    fixture.admin(&format!("user add {KUBE} --no-password --etcd-write /registry/"));
-    await_finding(fixture.node(), "CLIENT_CERTIFICATES_OPTIONAL").await;
-    fixture.admin("auth close --power monitor");
+    // The certificate is sufficient until a user narrows it.
     let kube = fixture.theirs.issue("kube", &subject(KUBE, YEAR), RsaPkcs1);
+    assert_eq!(fixture.put(Some(&kube), None, "/other").await, Ok(()));
+    fixture.admin(&format!("user add {KUBE} --no-password --etcd-write /registry/"));
+    assert_eq!(fixture.put(Some(&kube), None, "/other").await, Err(DENIED.into()));
+    fixture.admin("auth close --power monitor");
     // Two of the nodes forward the write to the leader.
     for node in &testbed.cluster.nodes {
         let security = security(&fixture.theirs.path("ca.crt"), Some(&kube), None);
@@ -134,11 +136,12 @@ impl Fixture<'_> {
         let forged = self.theirs.issue("forged", &forged, EcdsaPkcs8);
         for (cert, is_admitted) in [(self.ours.file("node2"), true), (forged, false)] {
             let security = security(&self.ours.file("ca"), Some(&cert), None);
-            let opened = match security.open(&self.node().grpc(), PEER_PROTOCOL).await {
-                Ok(stream) => Peer::open(stream, non_member("node2")).await.map(drop),
-                Err(error) => Err(error.to_string()),
+            let reason = match security.open(&self.node().grpc(), PEER_PROTOCOL).await {
+                Ok(stream) => Peer::open(stream, non_member("node2")).await.err().unwrap(),
+                Err(error) => error.to_string(),
             };
-            assert_eq!(opened.is_ok(), is_admitted, "{opened:?}");
+            // The key is checked after the certificate.
+            assert_eq!(reason.contains("proves no key"), is_admitted, "{reason}");
         }
     }
 

@@ -92,13 +92,16 @@ async fn a_backup_is_restored_before_the_etcd_port_serves_and_again_to_roll_back
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn import_warns_of_unseen_keys_and_lost_protection_and_accepts_a_self_signed_etcd() {
+async fn import_warns_of_unseen_keys_keeps_protection_and_accepts_a_self_signed_etcd() {
     let dir = tempfile::tempdir().unwrap();
     // This certificate is marked as a CA, like those from `openssl req -x509`.
     let authority = Authority::new(cli_path(), dir.path()).unwrap();
     let [certificate, key] = ["ca.pem", "ca.key"].map(|name| authority.dir.join(name).display().to_string());
     let flags = ["--cert-file", &certificate, "--key-file", &key];
-    let (Some(real), testbed) = tokio::join!(RealEtcd::start_with_tls(&flags), etcd_cluster(1, "")) else { return };
+    let (Some(real), testbed) = tokio::join!(RealEtcd::start_with_tls(&flags), etcd_cluster(1, crate::security::OPEN))
+    else {
+        return;
+    };
     let (node, url) = (&testbed.cluster.nodes[0], real.tls_url());
     EtcdClient::new(real.addr).put("/app/secret", "hidden").await.unwrap();
     require_password(&real);
@@ -119,10 +122,15 @@ async fn import_warns_of_unseen_keys_and_lost_protection_and_accepts_a_self_sign
     let other = Authority::new(cli_path(), &dir.path().join("other")).unwrap().file("ca");
     let (code, untrusted) = import(other.to_str().unwrap(), &[]);
     assert!(code == 1 && untrusted.contains("certificate"), "{untrusted}");
-    let (code, native) = import(&certificate, &[]);
-    assert!(code == 0 && native.contains("add --space etcd") && native.contains("anonymous clients"), "{native}");
+    for options in [&[][..], &["--space", "etcd"]] {
+        let (code, text) = import(&certificate, options);
+        assert!(code == 1 && text.contains("nothing was imported") && text.contains("--allow-open"), "{text}");
+    }
+    let (code, native) = import(&certificate, &["--allow-open"]);
+    assert!(code == 0 && native.contains("add --space etcd"), "{native}");
+    crate::security::run_as_root(node, "auth close --defaults");
     let (code, moved) = import(&certificate, &["--space", "etcd"]);
-    assert!(code == 0 && moved.contains("anonymous clients") && !moved.contains("etcd API is enabled"), "{moved}");
+    assert!(code == 0 && !moved.contains("etcd API is enabled"), "{moved}");
     assert!(moved.contains("# use etcdctl: the role app may read the single key '/single'"), "{moved}");
     let commands = Vec::from_iter(moved.lines().filter_map(|line| line.strip_prefix("  maree-db-cli ")));
     let expected = [
@@ -170,7 +178,7 @@ async fn a_version_1_certificate_is_presented_to_etcd_and_rejected_by_name_elsew
             mareedb_tls::Files::from([("tls.file".into(), std::fs::read(authority.file("node1")).unwrap())]);
         files.extend(settings.iter().map(|setting| ((*setting).to_owned(), read(&client))));
         let now_unix_s = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
-        let error = mareedb_tls::NodeTls::from_files(&files, "mareedb", "node1", now_unix_s).err().unwrap();
+        let error = mareedb_tls::NodeTls::from_files(&files, None, "mareedb", "node1", now_unix_s).err().unwrap();
         assert_eq!((error.setting, error.reason), (settings[0], mareedb_tls::PemError::Version1));
     }
     let certificate = &mareedb_client::read_pem_file(trusted.as_ref()).unwrap().0.authorities[0];

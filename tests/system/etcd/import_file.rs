@@ -77,7 +77,7 @@ async fn a_snapshot_file_is_imported_only_if_it_is_intact_and_fits() {
     // A copy of a member's database has no checksum, and ends with unused space.
     fs::copy(real.database(), &other).unwrap();
     let text = import(node, &other, &["--skip-hash-check", "--replace", "--yes"], 0);
-    for expected in ["anonymous clients can read", "role add reader --etcd-read=pods/", "user add anna --role=reader"] {
+    for expected in ["role add reader --etcd-read=pods/", "user add anna --role=reader"] {
         assert!(text.contains(expected), "{text}");
     }
     assert_imported(&target, revision + SKIPPED, &keys).await;

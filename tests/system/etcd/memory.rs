@@ -2,7 +2,7 @@
 
 use super::large::{LITTLE_MEMORY, gateway_heap_mib};
 use super::serving_etcd;
-use crate::support::peer::{Peer, non_member};
+use crate::support::peer::identity_of;
 use crate::support::{TIMEOUT, cli_at, healthy, poll_until, put_ok, test_cluster};
 use mareedb_testbed::tls::{self, Protection};
 use std::net::SocketAddr;
@@ -29,8 +29,8 @@ async fn ram_1_idle_connections_of_every_kind_stay_within_the_memory_of_the_node
         let node = &testbed.cluster.nodes[0];
         // The node reads this body before it finds the key too long.
         let (key, value) = ("k".repeat(5_000), " ".repeat(200_000));
-        let upload = format!("PUT /v1/kv/{key} HTTP/1.1\r\nhost: a\r\ncontent-length: 200000\r\n\r\n{value}");
-        let (upload, version) = (upload.as_bytes(), &b"GET /version HTTP/1.1\r\nhost: a\r\n\r\n"[..]);
+        let upload = format!("PUT /v1/kv/{key} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 200000\r\n\r\n{value}");
+        let (upload, version) = (upload.as_bytes(), &b"GET /version HTTP/1.1\r\nhost: localhost\r\n\r\n"[..]);
         let before_mib = gateway_heap_mib(node);
         for (addr, bytes) in [(node.rest(), upload), (node.etcd(), version)]
             .into_iter()
@@ -56,7 +56,7 @@ async fn ram_1_idle_connections_of_every_kind_stay_within_the_memory_of_the_node
 async fn silent_connections_that_fill_the_memory_give_way_and_never_lock_out_a_peer_or_a_probe() {
     let testbed = healthy(test_cluster(1, LITTLE_MEMORY).protected_by(Protection::Open)).await;
     let node = &testbed.cluster.nodes[0];
-    let (get, mut silent) = (b"GET /v1/kv/a HTTP/1.1\r\nhost: a\r\n\r\n", Vec::new());
+    let (get, mut silent) = (b"GET /v1/kv/a HTTP/1.1\r\nhost: localhost\r\n\r\n", Vec::new());
     let started = tokio::time::Instant::now();
     for _ in 0..600 {
         silent.push(TcpStream::connect(node.rest()).await.unwrap());
@@ -74,13 +74,12 @@ async fn silent_connections_that_fill_the_memory_give_way_and_never_lock_out_a_p
     .await;
     for path in ["/healthz", "/readyz"] {
         let (mut probe, mut response) = (TcpStream::connect(node.rest()).await.unwrap(), String::new());
-        probe.write_all(format!("GET {path} HTTP/1.1\r\nhost: a\r\n\r\n").as_bytes()).await.unwrap();
+        probe.write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n").as_bytes()).await.unwrap();
         let closed = tokio::time::timeout(TIMEOUT, probe.read_to_string(&mut response)).await;
         closed.expect("the node should close the connection").unwrap();
         assert!(response.starts_with("HTTP/1.1 200") && response.contains("connection: close"), "{response}");
     }
-    let stream = TcpStream::connect(node.grpc()).await.unwrap();
-    assert!(Peer::open(stream, non_member("other")).await.is_ok());
+    assert_eq!(identity_of(node).await.name, node.name);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

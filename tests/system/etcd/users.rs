@@ -2,7 +2,7 @@
 
 use super::{EtcdClient, bytes, serving_etcd};
 use crate::security::audit::await_line;
-use crate::security::{add_user, assert_fails, command, require_tls, run, run_as_root, token};
+use crate::security::{OPEN, add_user, assert_fails, command, require_tls, run, run_as_root, token};
 use crate::support::real_etcd::etcd_program;
 use crate::support::{TIMEOUT, test_cluster};
 use mareedb_api::etcd as pb;
@@ -52,7 +52,7 @@ struct Fixture<'a> {
 async fn etcd_clients_are_authenticated_authorized_and_audited() {
     let dir = tempfile::tempdir().unwrap();
     let audit_file = dir.path().join("audit.jsonl");
-    let testbed = test_cluster(3, &format!("[audit]\nfile = '{}'\nprefixes = ['pay/']\n", audit_file.display()));
+    let testbed = test_cluster(3, &format!("{OPEN}[audit]\nfile = '{}'\nprefixes = ['pay/']\n", audit_file.display()));
     let ca = require_tls(&testbed);
     let testbed = serving_etcd(testbed).await;
     let fixture = Fixture { nodes: &testbed.cluster.nodes, ca, audit_file };

@@ -2,7 +2,7 @@
 
 use super::protocol::without_identity;
 use super::{EtcdClient, bytes, etcd_cluster, serving_etcd};
-use crate::security::{command, require_tls, run, run_as_root};
+use crate::security::{OPEN, command, require_tls, run, run_as_root};
 use crate::support::real_etcd::RealEtcd;
 use crate::support::{TIMEOUT, poll_until, stop, test_cluster};
 use http::Method;
@@ -124,7 +124,7 @@ fn converse(addr: SocketAddr) -> Vec<Value> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn websockets_carry_the_same_messages_as_with_etcd() {
-    let testbed = etcd_cluster(1, "").await;
+    let testbed = etcd_cluster(1, OPEN).await;
     let ours = converse(testbed.cluster.nodes[0].etcd());
     assert_eq!(ours[2]["result"]["events"][0]["kv"]["value"], "dg==");
     let Some(real) = RealEtcd::start().await else { return };
@@ -137,7 +137,7 @@ async fn websockets_carry_the_same_messages_as_with_etcd() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn websockets_have_the_limits_and_the_lifetime_of_other_streams() {
-    let mut testbed = etcd_cluster(1, "[limits]\ntimeout_ms_max = 8000\n").await;
+    let mut testbed = etcd_cluster(1, &format!("{OPEN}[limits]\ntimeout_ms_max = 8000\n")).await;
     let addr = testbed.cluster.nodes[0].etcd();
     // The key `b` expires after a silence that is longer than the limit for the headers of a request.
     open(addr, "/v3/lease/grant", "").call(r#"{"ID":7,"TTL":11}"#);
@@ -199,7 +199,7 @@ fn assert_forbidden(error: &Value) {
 /// SEC-11
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sec_11_a_page_uses_an_open_etcd_port_only_if_its_origin_is_listed() {
-    let testbed = etcd_cluster(1, "").await;
+    let testbed = etcd_cluster(1, OPEN).await;
     let addr = testbed.cluster.nodes[0].etcd();
     let rebound = FROM_PAGE.replace(SITE, "http://db.example");
     for headers in [FROM_PAGE, &rebound, &format!("{FROM_PAGE}Sec-WebSocket-Protocol: Bearer, guess\r\n")] {
@@ -211,7 +211,7 @@ async fn sec_11_a_page_uses_an_open_etcd_port_only_if_its_origin_is_listed() {
     assert_eq!(EtcdClient::new(addr).get("a").await.unwrap(), None);
 
     for (section, opens_rest) in [("server", true), ("etcd", false)] {
-        let testbed = test_cluster(1, "");
+        let testbed = test_cluster(1, OPEN);
         testbed.cluster.nodes[0].add_setting(section, "origins = ['*']").unwrap();
         let testbed = serving_etcd(testbed).await;
         let (node, addr) = (&testbed.cluster.nodes[0], testbed.cluster.nodes[0].etcd());
@@ -226,7 +226,7 @@ async fn sec_11_a_page_uses_an_open_etcd_port_only_if_its_origin_is_listed() {
 /// SEC-19
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sec_19_a_page_acts_only_with_its_own_token() {
-    let testbed = test_cluster(1, "");
+    let testbed = test_cluster(1, OPEN);
     let ca = require_tls(&testbed).file("ca");
     let testbed = serving_etcd(testbed).await;
     let (node, addr) = (&testbed.cluster.nodes[0], testbed.cluster.nodes[0].etcd());

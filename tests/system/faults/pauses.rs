@@ -38,7 +38,7 @@ fn connect(node: &Node) -> TcpStream {
 
 fn send_put(mut stream: &TcpStream, key: &str, value: &str) {
     let length = value.len();
-    let request = format!("PUT /v1/kv/{key} HTTP/1.1\r\nhost: x\r\ncontent-length: {length}\r\n\r\n{value}");
+    let request = format!("PUT /v1/kv/{key} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {length}\r\n\r\n{value}");
     stream.write_all(request.as_bytes()).expect("the request should be sent");
 }
 

@@ -1,7 +1,9 @@
 //! Tests the threat model (docs/threat-model.md) on real nodes: TLS, users, the audit log and sandboxes.
 
 pub(crate) mod audit;
+mod defaults;
 mod files;
+mod keys;
 mod operations;
 mod peers;
 mod random_requests;
@@ -21,6 +23,9 @@ use nix::sys::signal::Signal;
 use std::io::Write;
 use std::process::{Command, Stdio};
 use std::time::Duration;
+
+/// The configuration of a cluster that needs no credentials.
+pub(crate) const OPEN: &str = "[security]\nopen = true\n";
 
 /// Runs a command with `input` on stdin. Returns its exit code and its combined stdout and stderr.
 pub(crate) fn run(command: &mut Command, input: &str) -> (i32, String) {

@@ -1,11 +1,10 @@
 //! Tests users, permissions, and the migration from anonymous access to required authentication.
 
 use super::*;
-use crate::support::{block_on, healthy, stop_and_verify, test_cluster};
+use crate::support::{healthy, stop_and_verify, test_cluster};
 use futures::StreamExt;
 use http::Method;
 use mareedb_client::{Repeat, prefix, v1};
-use mareedb_testbed::cluster::Placement;
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
@@ -23,7 +22,7 @@ async fn three_nodes_with_auth() -> (TestCluster, Authority, Security) {
 /// SEC-13, SEC-14, ACCESS-3
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn auth_is_enabled_step_by_step_without_locking_users_out() {
-    let testbed = test_cluster(3, "");
+    let testbed = test_cluster(3, OPEN);
     let ca = require_tls(&testbed);
     let testbed = healthy(testbed).await;
     let [first, second, third] = &testbed.cluster.nodes[..] else { unreachable!() };
@@ -101,7 +100,7 @@ async fn auth_is_enabled_step_by_step_without_locking_users_out() {
 }
 
 /// Returns the paths of all RPCs that the proto files declare.
-fn rpc_paths() -> Vec<String> {
+pub(super) fn rpc_paths() -> Vec<String> {
     let (mut paths, mut service) = (Vec::new(), String::new());
     for file in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../api/proto/mareedb/v1")).unwrap() {
         for line in fs::read_to_string(file.unwrap().path()).unwrap().lines() {
@@ -116,7 +115,7 @@ fn rpc_paths() -> Vec<String> {
 }
 
 /// Calls an RPC with an empty message, or with a key if it needs one. Returns the error code, if any.
-async fn call(client: &Client, path: &str) -> Option<ErrorCode> {
+pub(super) async fn call(client: &Client, path: &str) -> Option<ErrorCode> {
     if path.ends_with("Kv/Txn") {
         return error_code(client.txn().put("k", "v").await);
     }
@@ -152,19 +151,26 @@ async fn sec_3_every_route_and_rpc_requires_credentials() {
             assert_eq!(call(&operator, path).await, DENIED, "{path}");
         }
     }
+    assert_eq!(open_routes(node).await, [""; 0]);
+}
+
+/// Sends a request without credentials to every route. Returns those that serve it, unless they never need any.
+pub(super) async fn open_routes(node: &Node) -> Vec<String> {
     let description = node.get_json("/openapi.json").await.unwrap();
     let mut open = Vec::new();
     for (path, methods) in description["paths"].as_object().unwrap() {
         for method in methods.as_object().unwrap().keys().filter(|name| *name != "parameters") {
-            let (method, filled) = (method.to_uppercase().parse().unwrap(), path.replace(['{', '}'], ""));
-            let response = node.client().request(method, &filled, &[], "".into(), TIMEOUT).await.unwrap();
-            open.extend((response.status != 401).then_some(path.as_str()));
+            // The parameter keeps an open route from streaming for ever.
+            let (method, filled) = (method.to_uppercase(), path.replace(['{', '}'], "") + "?unknown");
+            let response =
+                node.client().request(method.parse().unwrap(), &filled, &[], "".into(), TIMEOUT).await.unwrap();
+            let is_public = path.starts_with("/docs")
+                || ["/", "/cluster", "/healthz", "/readyz", "/openapi.json", "/v1/auth/whoami"]
+                    .contains(&path.as_str());
+            open.extend((response.status != 401 && !is_public).then(|| format!("{method} {path}")));
         }
     }
-    open.retain(|path| {
-        !path.starts_with("/docs") && !["/", "/healthz", "/readyz", "/openapi.json", "/v1/auth/whoami"].contains(path)
-    });
-    assert_eq!(open, [""; 0]);
+    open
 }
 
 /// ACCESS-1
@@ -340,12 +346,9 @@ async fn sec_9_passwords_change_under_load_and_backups_include_users() {
     client(node, ca.security(token(&secret)).unwrap()).put("a/k", "v").await.unwrap();
     let file = ca.dir.join("backup");
     run_as_root(node, &format!("backup {}", file.display()));
-    let new = healthy(crate::support::test_cluster(1, "")).await;
+    let new = healthy(crate::support::test_cluster(1, OPEN)).await;
     let (node, restore) = (&new.cluster.nodes[0], format!("restore {}", file.display()));
-    assert_fails(
-        command(node, &restore).args(["--endpoint", &node.grpc()]),
-        "restoring them requires the admin privilege",
-    );
+    assert_fails(command(node, &restore).args(["--endpoint", &node.grpc()]), "requires the admin privilege");
     run_as_root(node, &restore);
     assert_eq!(error_code(client(node, Security::default()).get("a/k").await), UNAUTHENTICATED);
     let item = client(node, Security::new(&token(&secret)).unwrap()).get("a/k").await;
@@ -354,7 +357,7 @@ async fn sec_9_passwords_change_under_load_and_backups_include_users() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn in_bft_mode_each_node_keeps_its_own_users() {
-    let testbed = test_cluster(7, "");
+    let testbed = test_cluster(7, OPEN);
     testbed.cluster.set_bft_mode().unwrap();
     let ca = require_tls(&testbed);
     let mut testbed = healthy(testbed).await;
@@ -371,7 +374,7 @@ async fn in_bft_mode_each_node_keeps_its_own_users() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sec_11_dns_rebinding_page_cannot_write() {
-    let testbed = healthy(test_cluster(1, "")).await;
+    let testbed = healthy(test_cluster(1, OPEN)).await;
     let node = &testbed.cluster.nodes[0];
     for method in [Method::POST, Method::PUT, Method::DELETE] {
         let path = if method == Method::POST { "txn" } else { "kv/k" };
@@ -394,26 +397,16 @@ async fn sec_11_dns_rebinding_page_cannot_write() {
     }
 }
 
-#[test]
-fn sec_12_reachable_node_without_auth_shows_a_warning() {
-    if !nix::unistd::geteuid().is_root() {
-        return eprintln!("SKIPPED: a network namespace needs root");
-    }
-    block_on(async {
-        let launcher = ["unshare", "-n", "sh", "-c", "ip link set lo up; exec \"$0\" \"$@\""].map(Into::into).to_vec();
-        let addresses = mareedb_testbed::cluster::Addresses::claim(1);
-        let mut testbed = crate::support::test_cluster_at(&[Placement {
-            listen: [0; 4].into(),
-            launcher,
-            ..Placement::on(addresses.hosts[0])
-        }]);
-        testbed.cluster.start_all().unwrap();
-        let (node, open) = (&testbed.cluster.nodes[0], "can read and write all keys");
-        await_cli_output(node, "node status", open).await;
-        poll_until(async || node.log_tail().contains(open).then_some(()).ok_or(node.log_tail())).await;
-        run_as_root(node, "auth close");
-        assert!(!run_as_root(node, "node status").contains(open));
-    });
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sec_12_reachable_node_without_auth_shows_a_warning() {
+    let testbed = healthy(test_cluster(1, OPEN)).await;
+    let (node, open) = (&testbed.cluster.nodes[0], "can read and write all keys");
+    await_cli_output(node, "node status", open).await;
+    await_cli_output(node, "cluster status", "OPEN_TO_NETWORK").await;
+    poll_until(async || node.log_tail().contains(open).then_some(()).ok_or(node.log_tail())).await;
+    run_as_root(node, "auth close --defaults");
+    assert!(!run_as_root(node, "node status").contains(open));
+    crate::support::await_json(node, "/v1/cluster", |status| !status.to_string().contains(open)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -51,7 +51,7 @@ async fn a_cluster_with_partitions_etcd_keys_and_users_is_upgraded_under_load() 
     client.txn().put("a", "1").put("z", "1").await.unwrap();
     // Release 0.4.0 could not decode a job that is safe to put back.
     assert!(!is_taken_safely(&client, "a/1").await);
-    run_ok(node, &["cluster", "finalize"]);
+    run_ok(node, &["cluster", "finalize", "--stay-open"]);
     poll_until(async || is_taken_safely(&client, "a/2").await.then_some(()).ok_or("TAKE-1".to_owned())).await;
     stop_and_verify(&testbed, load).await;
     crate::partitions::order::check_real_time_order(&testbed.cluster.nodes).await;

@@ -125,7 +125,7 @@ impl Client {
     /// Sends `POST /v1/cluster/finalize`. Returns whether the cluster is at its highest format level, which allows
     /// membership changes.
     pub async fn finalize(&mut self) -> bool {
-        let path = "/v1/cluster/finalize";
+        let path = "/v1/cluster/finalize?stay_open";
         let limit = Duration::from_secs(5);
         let response = self.request(Method::POST, path, &[], Bytes::new(), limit);
         let response = response.await;

@@ -4,8 +4,7 @@
 //! If a `ca` directory exists next to a node's directory, the node gets a certificate from that CA when it is prepared
 //! or moved. Once the cluster requires authentication, the `ca` directory also holds the token that this process uses.
 
-use crate::cluster::{Node, PORTS};
-use crate::process::sibling_executable;
+use crate::cluster::{Node, PORTS, is_current};
 use mareedb_client::{Credentials, Security};
 use std::collections::BTreeMap;
 use std::io;
@@ -24,7 +23,7 @@ static IS_REQUIRED: AtomicBool = AtomicBool::new(false);
 /// The security mode of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Protection {
-    /// Neither TLS nor users.
+    /// The defaults, under which this process needs no credentials. Nodes in network namespaces form an open cluster.
     Open,
     /// The nodes require TLS.
     Tls,
@@ -112,9 +111,7 @@ fn run_as_root(node: &Node, cli: &Path, line: &str) -> io::Result<String> {
 
 /// Sets up the certificate, if needed, and the client security settings for a new or moved node.
 pub(crate) fn prepare(node: &Node, server: &Path) -> io::Result<()> {
-    // Released executables are in a different directory and may not support TLS.
-    let is_required =
-        IS_REQUIRED.load(Ordering::Relaxed) && sibling_executable("maree-db-cli")?.parent() == server.parent();
+    let is_required = IS_REQUIRED.load(Ordering::Relaxed) && is_current(server)?;
     if is_required || credentials(node).ca.is_some() {
         return require(node, &server.with_file_name("maree-db-cli"));
     }

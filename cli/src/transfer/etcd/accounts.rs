@@ -2,6 +2,7 @@
 //! passwords.
 
 use super::Source;
+use crate::failure::Failure;
 use crate::output::{self, readable};
 use mareedb_api::etcd::auth_client::AuthClient;
 use mareedb_api::etcd::permission::Type;
@@ -15,8 +16,6 @@ const ROOT: &str = "root";
 /// How an etcd controls access to its keys.
 #[derive(Default)]
 pub(super) struct Accounts {
-    /// Whether clients need a password or a certificate.
-    pub(super) is_protected: bool,
     /// Each user with its roles.
     pub(super) users: Vec<(String, Vec<String>)>,
     pub(super) roles: Vec<(String, Vec<Permission>)>,
@@ -56,23 +55,26 @@ fn describe(permission: &Permission) -> String {
     }
 }
 
-/// Warns that the keys lose their protection, unless the cluster is known to reject anonymous clients.
-pub async fn warn_if_open(connection: &Connection) {
+/// Fails if keys that etcd protects would become public, unless the user `allows_open`.
+pub async fn require_closed(connection: &Connection, allows_open: bool) -> Result<(), Failure> {
+    // A node that hides its status from this user is not open.
     let security = crate::node::get_status(connection).await.ok().and_then(|status| status.security);
-    if security.is_none_or(|security| security.auth_mode != "closed") {
-        output::to_stderr(
-            "warning: etcd requires credentials, but anonymous clients can read and write the keys in this \
-             cluster.\n         Add users, and require authentication: see docs/users.md.\n",
-        );
+    match security.is_some_and(|security| security.is_open) && !allows_open {
+        true => Err(Failure::Local(
+            "etcd requires credentials, but anyone can read and write the keys in this cluster; nothing was imported\n       \
+             Run maree-db-cli auth close --defaults first, or add --allow-open to make the keys public."
+                .into(),
+        )),
+        false => Ok(()),
     }
 }
 
 impl Accounts {
     /// Reads the users and roles. That needs etcd's role `root`, without which the keys can still be imported.
     pub(super) async fn read(source: &Source) -> Accounts {
-        let mut accounts = Accounts { is_protected: source.is_protected(), ..Accounts::default() };
+        let mut accounts = Accounts::default();
         if let Err(status) = accounts.list(source).await
-            && accounts.is_protected
+            && source.is_protected()
         {
             output::to_stderr(&format!(
                 "note: not all of etcd's users and roles could be listed: {}\n",
@@ -119,8 +121,8 @@ impl Accounts {
         lines
     }
 
-    /// Prints the commands, and warns if the import removes the protection of the keys.
-    pub(super) async fn print(&self, connection: &Connection) {
+    /// Prints the commands.
+    pub(super) fn print(&self) {
         let commands = self.commands();
         if !commands.is_empty() {
             let lines: String = commands.iter().map(|line| format!("  {line}\n")).collect();
@@ -128,9 +130,6 @@ impl Accounts {
                 "note: etcd's users and roles are not imported. These commands add them, and ask for the \
                  passwords:\n{lines}"
             ));
-        }
-        if self.is_protected {
-            warn_if_open(connection).await;
         }
     }
 }

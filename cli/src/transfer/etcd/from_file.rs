@@ -54,7 +54,6 @@ fn accounts(snapshot: &Snapshot<'_, File>) -> Accounts {
     };
     let (users, roles) = (snapshot.users.iter(), snapshot.roles.iter());
     Accounts {
-        is_protected: snapshot.is_protected,
         users: users.map(|user| (text(&user.name), user.roles.iter().map(text).collect())).collect(),
         roles: roles.map(|role| (text(&role.name), role.permissions.iter().map(permission).collect())).collect(),
     }
@@ -120,6 +119,9 @@ pub async fn import_file(
     let input = Input::open(path)?;
     let file = Validated::open(&input, needs_checksum)?;
     output::to_stderr(&format!("read {} at revision {}\n", input.name.display(), file.snapshot.revision));
+    if file.snapshot.is_protected {
+        super::require_closed(&connection, options.allows_open).await?;
+    }
     let (load, revision) =
         (Load::prepare(connection, options, format).await?, file.snapshot.revision + SKIPPED_REVISIONS);
     let check = async |import: &mut EtcdImport<'_>| file.add_to(import, "checking the limits").await;

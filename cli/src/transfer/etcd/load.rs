@@ -53,6 +53,7 @@ pub async fn warn_if_disabled(connection: &Connection) {
 /// The command-line options of an import into the etcd key space.
 pub struct Options {
     pub is_dry_run: bool,
+    pub allows_open: bool,
     pub replace: ReplaceOptions,
 }
 
@@ -83,7 +84,7 @@ impl Load {
     /// Prints what the operator has to do besides the import.
     pub(super) async fn warn(&self, accounts: &Accounts) {
         warn_if_disabled(self.client.connection()).await;
-        accounts.print(self.client.connection()).await;
+        accounts.print();
     }
 
     /// Checks what `fill` adds against the limits, the quota and the disks, unless the import itself is a dry run.

@@ -12,7 +12,7 @@ mod source;
 mod verifier;
 
 pub(super) use access::Access;
-pub(super) use accounts::warn_if_open;
+pub(super) use accounts::require_closed;
 pub use fence::{FenceKeeper, PassOptions};
 pub(super) use follow::{FollowOptions, follow, settle_earlier};
 pub(super) use from_file::import_file;

@@ -20,12 +20,14 @@ use crate::bft::storage::recovery::{RECOVERY_RECORD, RecoveryInput, RecoveryReco
 use crate::bft::{GROUP, HostState, JOURNAL, Validator};
 use crate::bft_types::config::{ClusterConfig, Settings, median};
 use crate::bft_types::genesis::{GenesisParams, SignedGenesisMessage};
+use crate::bootstrap::{KEY, NodeKey};
 use crate::migrate::Electorate;
 use approvals::{ApprovalHandler, AutoApprover, LICENCE, LocalRecords, POLICY};
 use genesis::{FirstConfig, welcome_joiners};
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::decode;
 use mareedb_ipc::wire::stable::log::NodeRecord;
+use mareedb_ipc::wire::stable::members::INITIAL_POLICY;
 use mareedb_ipc::wire::view::{ClusterView, Forming};
 use mareedb_ipc::world::min_level;
 use serde::de::DeserializeOwned;
@@ -101,11 +103,13 @@ impl BftMode {
     }
 
     /// Loads the node records. Returns the name of a malformed record as the error.
-    pub(super) fn read_records(&mut self, records: &[NodeRecord]) -> Result<(), &'static str> {
+    pub(super) fn read_records(&mut self, io: &Io, records: &[NodeRecord]) -> Result<(), &'static str> {
         self.records.licence = read_record(records, LICENCE).unwrap_or_default().unwrap_or_default();
         self.first_config.saved = read_record(records, GENESIS)?;
         self.recovery_record = read_record(records, RECOVERY_RECORD)?;
-        self.records.policy = Some(read_record(records, POLICY)?.unwrap_or_default());
+        let is_new = read_record::<NodeKey>(records, KEY)?.is_none_or(|key| key.is_secure_by_default());
+        let initial = if is_new && !io.config.security.open { INITIAL_POLICY } else { &[] };
+        self.records.policy = Some(read_record(records, POLICY)?.unwrap_or(initial.into()));
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! This node's cluster state: bootstrap until the cluster is formed, and its membership afterwards.
 
+mod keys;
 mod migration;
 mod reachability;
 
@@ -11,6 +12,7 @@ use crate::members::{InitialCluster, Member, Metadata, NodeState};
 use crate::messages::node_report::{NodePlacement, NodeReport};
 use crate::rpc::frame::Frame;
 use crate::rpc::peers::Peers;
+use keys::Keys;
 use mareedb_config::Config;
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::stable::command::{LEVEL, MIN_LEVEL};
@@ -30,6 +32,7 @@ pub(super) struct Cluster {
     /// What keeps this node's replicas from taking part, as of the last ping.
     pub obstacles: Obstacles,
     reachability: Reachability,
+    keys: Keys,
     name: String,
     addr: String,
     rest_addr: String,
@@ -65,6 +68,7 @@ impl Cluster {
             peers: Peers::default(),
             obstacles: Obstacles::default(),
             reachability: Reachability::new(config),
+            keys: Keys::default(),
             name,
             addr: own_addr(config, config.cluster.consensus_port),
             rest_addr: own_addr(config, config.server.rest_port),
@@ -95,6 +99,8 @@ impl Cluster {
                 }
                 bootstrap.set_discovered(discovered, foreign);
                 self.bootstrap = Some(bootstrap);
+                self.keys.load(records);
+                self.update_roster();
             }
             Err(reason) => {
                 tracing::error!(code = reason.code, "{}", reason.message);
@@ -149,6 +155,7 @@ impl Cluster {
             }
             self.members = metadata.as_ref().map(Metadata::members).unwrap_or_default();
             self.metadata = metadata;
+            self.update_roster();
         }
         has_changed
     }
@@ -347,18 +354,24 @@ impl Cluster {
                 self.io.migration_step("saved");
             }
             self.execute_actions(actions);
+            self.update_roster();
         }
     }
 
     /// Handles a bootstrap message. `is_member` is true if the sender is a member.
     pub(super) fn bootstrap_message(&mut self, from: &NodeIdentity, is_member: bool, message: Message, now: u64) {
         // SEC-4: a removal is persisted, so it is not accepted from a node without a local member record.
-        let is_known = !self.io.has_tls() || self.others().any(|member| Some(member.id) == from.id);
+        let is_known = !self.authenticates_peers() || self.others().any(|member| Some(member.id) == from.id);
         if let (Message::Removed(cluster), true) = (&message, is_member && is_known) {
             return self.removal_reported(*cluster);
         }
         if let Some(bootstrap) = &mut self.bootstrap {
-            let actions = bootstrap.message(&from.addr, from.incarnation, message, now);
+            let mut actions = bootstrap.message(&from.addr, from.incarnation, message, now);
+            // SEC-21: the message names no node, so a removed one must not be able to direct it at a member.
+            actions.retain(|action| {
+                planted!(RemovalMisdirected => return true);
+                !matches!(action, Action::Send(to, Message::Removed(_)) if !self.peers.is_connected_to(to, from.incarnation))
+            });
             self.execute_actions(actions);
         }
     }

@@ -225,7 +225,11 @@ impl Cluster {
         }
         // A node that is not in the local metadata yet can be reached only at its advertised address.
         let known = sender.id.and_then(|id| self.io.rpc.addresses().get(id));
-        if known.is_none() && !self.accepts_unknown_nodes() && !is_member() {
+        let is_accepted = match self.has_keys() && !self.io.config.cluster.bft_mode {
+            true => self.is_trusted(sender),
+            false => known.is_some() || self.accepts_unknown_nodes() || is_member(),
+        };
+        if !is_accepted {
             return None;
         }
         let addr = known.unwrap_or_else(|| sender.addr.clone());
@@ -244,10 +248,10 @@ impl Cluster {
         }
     }
 
-    /// Whether nodes without a local member record are accepted (MEM-2). SEC-4: a removed node still has its
-    /// certificate, so with TLS, the metadata from a known leader takes precedence.
+    /// Whether nodes without a local member record are accepted while they cannot be endorsed (MEM-2). SEC-4: a removed
+    /// node still has its certificate, so with those, the metadata from a known leader takes precedence.
     fn accepts_unknown_nodes(&self) -> bool {
-        !self.io.has_tls()
+        !self.io.has_certificate()
             || self.io.config.cluster.bft_mode
             || self.io.now() >= self.reachability.led_at + LEADERLESS_MS
     }
@@ -310,7 +314,7 @@ impl Cluster {
 mod tests {
     use super::*;
     use crate::host::main_loop::tests::first_member;
-    use crate::members::{Metadata, NodeState};
+    use crate::members::{Endorsement, Metadata, NodeState};
     use crate::testing::{formed, hello};
     use mareedb_ipc::testing::NodeInProcess;
     use mareedb_ipc::wire::RandomId;
@@ -368,7 +372,7 @@ mod tests {
 
     /// MEM-2: the sender may have been added while this node was offline, and may now be the leader.
     #[tokio::test]
-    async fn node_without_a_record_is_accepted_unless_removed() {
+    async fn node_without_a_record_is_accepted_if_endorsed_unless_removed() {
         let node = NodeInProcess::small("{}");
         let mut cluster = node1(&node, "10.0.0.2:7001");
         let newer = member(9, 7, "10.0.0.9:7001");
@@ -376,8 +380,12 @@ mod tests {
         cluster.record_caller(&newer.identity, 0);
         assert!(cluster.targets(&[], 0).contains_key("10.0.0.9:7001"));
         cluster.peers.up("10.0.0.9:7001", newer.clone());
+        assert_eq!(cluster.sender_addr(&newer), None, "SEC-22");
+        let (mut metadata, key) = (Metadata::initial(&formed()), ed25519_dalek::SigningKey::from_bytes(&[2; 32]));
+        metadata.nodes.get_mut(&NodeId(2)).unwrap().public_key = key.verifying_key().to_bytes().to_vec().into();
+        cluster.set_metadata(Some(metadata.clone()));
+        cluster.endorsements_received(vec![Endorsement::sign(&key, NodeId(9), newer.identity.incarnation)]);
         assert!(cluster.sender_addr(&newer).is_some());
-        let mut metadata = Metadata::initial(&formed());
         let mut record = metadata.nodes[&NodeId(3)].clone();
         record.state = NodeState::Removed;
         metadata.nodes.insert(NodeId(9), record);

@@ -58,13 +58,16 @@ impl Health {
         let is_online = cluster.peers.is_online(&addr, now);
         let peer = cluster.peers.get(&addr);
         let hello = peer.and_then(|peer| peer.hello.as_ref());
+        // SEC-21: the report has the key that the metadata will pin.
+        let incarnation = cluster.metadata().and_then(|metadata| Some(metadata.nodes.get(&id)?.info.incarnation));
+        let is_another_node = hello.zip(incarnation).is_some_and(|(hello, own)| hello.identity.incarnation != own);
         // If this node cannot reach the advertised address, the others could not either.
         let is_reachable = |hello: &&PeerHello| is_online && cluster.peers.is_run(&hello.identity.addr, hello.start);
         Observation {
             silence_ms: cluster.peers.silence(&addr, now).filter(|_| is_online),
             offline_ms: now.saturating_sub(last_online_at),
             identity: hello.filter(is_reachable).map(|hello| hello.identity.clone()),
-            report: peer.and_then(|peer| peer.report.clone()),
+            report: peer.filter(|_| !is_another_node).and_then(|peer| peer.report.clone()),
             can_write: !cluster.peers.is_disk_stalled(&addr, now),
             ..Observation::default()
         }

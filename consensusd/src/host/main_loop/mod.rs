@@ -222,7 +222,7 @@ impl Host {
 
     fn start_bootstrap(&mut self, records: &[NodeRecord]) {
         if let Mode::Bft(bft) = &mut self.mode
-            && let Err(name) = bft.read_records(records)
+            && let Err(name) = bft.read_records(&self.node.io, records)
         {
             self.node.cluster.record_damaged(name);
         }

@@ -61,6 +61,11 @@ impl Host {
                 PeerChannel::Bulk => io.rpc.bulk_down(&addr),
             },
             PeerIn::Unsent { addr } => io.rpc.fail_calls(&addr, channel),
+            PeerIn::Introduction(frame) => {
+                if let Ok(Frame::Endorsements(endorsements)) = decode_record(&frame) {
+                    cluster.endorsements_received(endorsements);
+                }
+            }
             // MIG-2
             PeerIn::Frame { from, .. } if !cluster.accepts(&from) => cluster.record_caller(&from.identity, io.now()),
             PeerIn::Frame { from, frame } => match decode_record::<Frame>(&frame) {
@@ -95,8 +100,10 @@ impl Host {
         let is_bft = matches!(self.mode, Mode::Bft(_));
         let is_member = member.is_some();
         let addr = member.as_deref().unwrap_or(&from.identity.addr);
-        // Until the cluster is formed, every sender is accepted and shown with the identity that it presents.
-        if is_member || cluster.formed().is_none() {
+        // Until the cluster is formed, every sender is shown with the identity that it presents, unless another node
+        // responds at its address.
+        let is_displaced = cluster.peers.has_other_incarnation(addr, from.identity.incarnation);
+        if is_member || (cluster.formed().is_none() && !is_displaced) {
             cluster.peers.frame_received(addr, from, now);
             io.rpc.down_nodes().frame_received(addr);
         } else {
@@ -116,8 +123,10 @@ impl Host {
             | Frame::KeepHold { .. }
             | Frame::Bft(_)
                 if !is_member => {}
-            // SEC-4: with TLS, responses are accepted only from members.
-            Frame::Response { .. } if !is_member && io.has_tls() => {}
+            // SEC-4
+            Frame::Response { .. } if !is_member && cluster.authenticates_peers() => {}
+            Frame::Endorsements(_) if is_bft => {}
+            Frame::Endorsements(endorsements) => cluster.endorsements_received(endorsements),
             Frame::Founding(_) | Frame::Authenticated { .. } => {}
             Frame::Bft(message) => {
                 if let (Some(node), Some(validator)) = (from.identity.id, self.mode.validator_mut()) {
@@ -142,7 +151,7 @@ impl Host {
             }
             // A node that is being added may report too, if it is reachable at its advertised address.
             Frame::Report(bytes) => match NodeReport::decode(&bytes) {
-                Ok(report) if is_member || cluster.peers.is_run(addr, from.start) => {
+                Ok(report) if is_member || cluster.peers.responds_at(addr, from) => {
                     cluster.peers.set_node_report(addr, report, now);
                 }
                 Ok(_) => {}

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::Txn;
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadRequest};
 use mareedb_ipc::wire::stable::log::NodeRecord;
-use mareedb_ipc::wire::stable::members::POLICY_RECORD_KEY;
+use mareedb_ipc::wire::stable::members::{INITIAL_POLICY, POLICY_RECORD_KEY};
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{META_GROUP, NodeId, encode};
@@ -91,9 +91,9 @@ impl MetadataSync {
     }
 
     /// Shows in `view` whether the metadata is absent or has just not been read.
-    pub(crate) fn complete_view(&self, view: &mut ClusterView) {
-        if self.read_at.is_some() {
-            // The metadata has been read, so a missing policy means that no records exist yet.
+    pub(crate) fn complete_view(&self, cluster: &Cluster, view: &mut ClusterView) {
+        if self.read_at.is_some() && cluster.bootstrap().is_some_and(Bootstrap::predates_minimum_level) {
+            // Release 0.1 had neither records nor users. ACCESS-13: the policy of any other cluster is just unknown.
             view.access.get_or_insert_default();
         }
         // A new cluster has no records, whereas an added node has yet to receive them.
@@ -190,6 +190,9 @@ impl MetadataSync {
             if bootstrap.and_then(Bootstrap::recovered_from).is_some() {
                 // RAFT-5: `formed` lists only this node, but its logs may still refer to the lost members.
                 metadata.cluster.next_node = metadata.cluster.next_node.max(FIRST_AFTER_RECOVERY);
+            }
+            if bootstrap.is_some_and(Bootstrap::is_secure_by_default) && !io.config.security.open {
+                metadata.policy = INITIAL_POLICY.into();
             }
             let txn = metadata.initial_write();
             self.write(io, groups, txn, None);

@@ -88,8 +88,8 @@ impl RaftMode {
     }
 
     /// Adds what only this mode knows to the view.
-    pub(super) fn complete_view(&self, view: &mut ClusterView, now: u64) {
-        self.metadata.complete_view(view);
+    pub(super) fn complete_view(&self, cluster: &super::cluster::Cluster, view: &mut ClusterView, now: u64) {
+        self.metadata.complete_view(cluster, view);
         self.partitions.complete_view(view, now);
     }
 

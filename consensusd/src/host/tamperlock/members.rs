@@ -11,7 +11,6 @@ use crate::tamperlock::{Group, Member, seals};
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::hello::NodeIdentity;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId};
-use mareedb_planted::planted;
 use std::collections::BTreeMap;
 
 /// Time after process start during which the peers' reports may still be missing.
@@ -128,7 +127,6 @@ impl TamperLock {
         let (Some(meta), Some(node)) = (groups.get(META_GROUP), sender.id) else {
             return false;
         };
-        planted!(AddedMembersUnknown => return false);
         if self.quarantine(META_GROUP).is_none() {
             return false;
         }

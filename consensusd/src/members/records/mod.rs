@@ -6,14 +6,14 @@
 
 pub(super) mod partition;
 
-use super::{InitialCluster, Member, NodeInfo, PartitionRecord};
+use super::{Endorsement, InitialCluster, Member, NodeInfo, PartitionRecord};
 use crate::messages::partition_report::EtcdLimits;
 use crate::messages::raft::Membership;
 use bytes::Bytes;
 use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Op, Txn};
 use mareedb_ipc::wire::stable::members::{
-    AUDIT_RECORD_PREFIX, Announcement, AuditRecord, ETCD_RECORD_KEY, POLICY_RECORD_KEY,
+    AUDIT_RECORD_PREFIX, Announcement, AuditRecord, CLUSTER_RECORD_KEY as CLUSTER, ETCD_RECORD_KEY, POLICY_RECORD_KEY,
 };
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, ReplicaId, WireError, decode_first, encode};
 use mareedb_ipc::world::min_level;
@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 
 /// Like every key that consensusd reads, this must not sort before [`POLICY_RECORD_KEY`].
 const ANNOUNCED: &str = "expected";
-const CLUSTER: &str = "cluster";
+const ENDORSEMENT: &str = "endorsement/";
 const NODE: &str = "node/";
 const LICENCE: &str = "licence";
 const PARTITION: &str = "partition/";
@@ -138,6 +138,8 @@ pub struct Metadata {
     pub recoveries: BTreeMap<GroupId, (ReplicaId, u64)>,
     /// The `expected` record. An id without a member record is reserved for a node that has not been started.
     pub announced: BTreeMap<NodeId, Announcement>,
+    /// The `endorsement/ID` records, one for each node that release 0.5 or a later one has added.
+    pub endorsements: BTreeMap<NodeId, Endorsement>,
 }
 
 fn value<T: Serialize>(record: &T) -> Bytes {
@@ -164,6 +166,7 @@ impl Metadata {
             zones: BTreeMap::new(),
             recoveries: BTreeMap::new(),
             announced: BTreeMap::new(),
+            endorsements: BTreeMap::new(),
         }
     }
 
@@ -191,7 +194,7 @@ impl Metadata {
         let (mut nodes, mut licence) = (BTreeMap::new(), String::new());
         let (mut partitions, mut placement) = (BTreeMap::new(), PartitionSettings::default());
         let (mut predecessors, mut etcd, mut zones) = (Vec::new(), None, BTreeMap::new());
-        let (mut recoveries, mut announced) = (BTreeMap::new(), BTreeMap::new());
+        let (mut recoveries, mut announced, mut endorsements) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         for (key, value) in items {
             // Skip keys written by newer versions.
             let Ok(key) = std::str::from_utf8(key) else {
@@ -213,6 +216,9 @@ impl Metadata {
                 recoveries = parse(value)?;
             } else if key == ANNOUNCED {
                 announced = parse(value)?;
+            } else if key.starts_with(ENDORSEMENT) {
+                let endorsement: Endorsement = parse(value)?;
+                endorsements.insert(endorsement.node, endorsement);
             } else if key == ZONES {
                 zones = parse(value)?;
             } else if key == LICENCE {
@@ -233,12 +239,17 @@ impl Metadata {
             zones,
             recoveries,
             announced,
+            endorsements,
         }))
     }
 
     /// Returns the transaction that writes the initial records, unless metadata already exists.
     pub fn initial_write(&self) -> Txn {
-        self.write(CompareTarget::Version(0), |_, _| true, false)
+        let mut txn = self.write(CompareTarget::Version(0), |_, _| true, false);
+        if !self.policy.is_empty() {
+            txn.success.push(Op::Put { key: POLICY_RECORD_KEY.into(), value: value(&self.policy) });
+        }
+        txn
     }
 
     /// MEM-3: returns the transaction that updates `before` to `self`. It fails if the metadata has changed in the
@@ -263,6 +274,9 @@ impl Metadata {
         }
         if self.announced != before.announced {
             txn.success.push(Op::Put { key: ANNOUNCED.into(), value: value(&self.announced) });
+        }
+        for (NodeId(id), record) in self.endorsements.iter().filter(|(id, _)| !before.endorsements.contains_key(id)) {
+            txn.success.push(Op::Put { key: format!("{ENDORSEMENT}{id}").into(), value: value(record) });
         }
         if self.zones != before.zones {
             txn.success.push(Op::Put { key: ZONES.into(), value: value(&self.zones) });

@@ -142,7 +142,7 @@ fn non_members_are_rejected_with_a_reason() {
     assert_eq!(rejection_code(hello("node9", 5, Some(RandomId(1)))), "FOREIGN_CLUSTER");
     assert_eq!(rejection_code(hello("node9", 5, Some(cluster))), "WAITING_FOR_ADD_NODE");
     let copy = hello("node1", bootstrap.incarnation().0, Some(cluster));
-    bootstrap.message("10.9.9.9:7001", RandomId(5), copy, 0);
+    bootstrap.message("10.9.9.9:7001", bootstrap.incarnation(), copy, 0);
     let reason = bootstrap.rejection().expect("the copied data directory should be detected");
     assert_eq!(reason.code, "DUPLICATE_INCARNATION");
     assert_preserves_data(reason);

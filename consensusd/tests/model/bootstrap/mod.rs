@@ -72,6 +72,20 @@ fn form_6_a_proposal_with_an_unlisted_member_is_ignored() {
     assert_eq!(second.message(&sender.addr, sender.incarnation, Message::Propose(proposal), sim.now), [], "FORM-6");
 }
 
+/// FORM-7: the members are all listed, but the proposal comes from a host that claims the founder's address.
+#[test]
+fn form_7_a_proposal_of_a_node_that_was_not_dialled_is_ignored() {
+    let mut sim = Simulation::new(1, &full_mesh(3), 3);
+    (0..2).for_each(|at| sim.start(at));
+    (0..100).for_each(|_| sim.step());
+    let mut all = Vec::from_iter(sim.nodes[..2].iter().map(|node| node.bootstrap.as_ref().unwrap().info().clone()));
+    all.push(NodeInfo { name: "node3".into(), incarnation: RandomId(7), addr: addr(3), ..all[0].clone() });
+    let members = Vec::from_iter(all.iter().cloned().zip(1..).map(|(info, id)| Member { id: NodeId(id), info }));
+    let proposal = Message::Propose(InitialCluster { cluster: RandomId(1), members });
+    let second = sim.nodes[1].bootstrap.as_mut().unwrap();
+    assert_eq!(second.message(&all[0].addr, all[2].incarnation, proposal, sim.now), [], "FORM-7");
+}
+
 /// Runs four nodes that occasionally propose clusters with random members. See [`Simulation`] for `early_responses`.
 fn with_rival_proposals(seed: u64, early_responses: Option<&'static str>) -> Simulation {
     let mut sim = Simulation::new(seed, &full_mesh(4), 4);
@@ -93,7 +107,7 @@ fn with_rival_proposals(seed: u64, early_responses: Option<&'static str>) -> Sim
 }
 
 /// A range of seeds that exposes each of the faults planted below.
-const RIVAL_SEEDS: Range<u64> = 1_600..2_000;
+const RIVAL_SEEDS: Range<u64> = 500..900;
 
 /// FORM-1
 #[test]

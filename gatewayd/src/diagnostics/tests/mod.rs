@@ -18,7 +18,6 @@ struct Fixture {
     last_offline_ms: BTreeMap<String, u64>,
     waiting_transactions: BTreeMap<mareedb_ipc::wire::GroupId, usize>,
     chains: Vec<ChainView>,
-    shows_keys: bool,
 }
 
 impl Fixture {
@@ -32,7 +31,6 @@ impl Fixture {
             last_offline_ms: BTreeMap::new(),
             waiting_transactions: BTreeMap::new(),
             chains: Vec::new(),
-            shows_keys: true,
         }
     }
 
@@ -56,7 +54,7 @@ impl Fixture {
             chains: self.chains.iter().map(document).collect(),
             is_bft: self.view.bft.is_some(),
             is_restoring: false,
-            shows_keys: self.shows_keys,
+            is_open: false,
             requires_tls: false,
             is_etcd_enabled: false,
             awaits_etcd_data: false,
@@ -118,7 +116,7 @@ fn partition_without_quorum_is_reported_with_its_offline_nodes() {
     data.replicas.retain(|(_, node, _)| *node == NodeId(3));
     (data.leader, data.partition) = (None, Some(Default::default()));
     let (diagnosis, headline) = fixture.diagnose();
-    assert_eq!(headline.title, "Reads and writes are blocked for the keys of the native API");
+    assert_eq!(headline.title, "Reads and writes are blocked for the keys of partition 1");
     assert_eq!(Vec::from_iter(diagnosis.reasons.iter().map(|reason| &*reason.code)), ["NO_QUORUM", "MEMBER_DOWN"]);
 }
 

@@ -31,16 +31,14 @@ fn the_advice_restores_every_partition() {
     assert_eq!(
         spread(&[3, 4, 5]).diagnose().1.text,
         "Reads and writes are blocked. Start node3 and node4 to restore all keys. A quorum alone may not restore the \
-         keys from c to t. No acknowledged writes are lost."
+         keys of partition 2 and partition 3. No acknowledged writes are lost."
     );
 }
 
 #[test]
-fn the_headline_names_the_unavailable_keys_unless_keys_are_hidden() {
-    let mut fixture = spread(&[2, 3]);
+fn the_headline_names_the_unavailable_partitions() {
+    let fixture = spread(&[2, 3]);
     let (_, headline) = fixture.diagnose();
-    assert_eq!(headline.title, "Reads and writes are blocked for the keys before c");
+    assert_eq!(headline.title, "Reads and writes are blocked for the keys of partition 1");
     assert!(headline.text.contains("Start node2 to restore all keys."), "{headline:?}");
-    fixture.shows_keys = false;
-    assert_eq!(fixture.title(), "Reads and writes are blocked for the keys of partition 1");
 }

@@ -4,14 +4,14 @@ use super::clock::{CLOCK_CALL, Clock, POLL_INTERVAL};
 use super::frame::{Call, Codec, Frame, MAGIC, Purpose, Reply};
 use super::{LiveStream, Peers, RECOVERED, SendQueue, TLS, approximate_bytes, down_reason, rejection, tls_problem};
 use crate::limits::pauses::ConnectedAt;
-use crate::tls::Socket;
+use crate::tls::{Method, Proven, Socket};
 use crate::when_woken::polled_when_woken;
+use bytes::BytesMut;
 use futures::stream::SplitSink;
 use futures::{SinkExt, StreamExt};
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::peer::{DownReason, PeerIn};
 use mareedb_ipc::wire::stable::hello::PeerHello;
-use mareedb_tls::Certificate;
 use parking_lot::Mutex;
 use socket2::SockRef;
 use std::collections::HashMap;
@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{sleep, timeout};
-use tokio_util::codec::Framed;
+use tokio_util::codec::{Encoder, Framed};
 
 /// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -47,8 +47,8 @@ type Sink = SplitSink<Framed<Socket, Codec>, Frame>;
 struct Connected {
     stream: Framed<Socket, Codec>,
     hello: PeerHello,
-    /// The peer's certificate, or `None` for a plaintext stream.
-    certificate: Option<Certificate>,
+    method: Method,
+    proven: Proven,
 }
 
 pub(super) struct Dial {
@@ -85,19 +85,15 @@ impl Dial {
         loop {
             let renewals = self.peers.tls.renewals();
             match self.connect().await {
-                Ok(Connected { stream, hello, certificate }) => {
+                Ok(Connected { stream, hello, method, proven }) => {
                     backoff = BACKOFF_MIN;
                     reported = None;
                     // Discard the frames queued for the previous stream.
                     while queued.try_recv().is_ok() {}
                     self.queue.bytes.store(0, Ordering::Relaxed);
                     *self.queue.down.lock() = None;
-                    let hello = Box::new(hello);
-                    *self.queue.live.lock() = Some(LiveStream {
-                        hello: hello.clone(),
-                        is_plain: certificate.is_none(),
-                        calls: HashMap::new(),
-                    });
+                    let (identity, hello) = (hello.identity.clone(), Box::new(hello));
+                    *self.queue.live.lock() = Some(LiveStream { hello: hello.clone(), method, calls: HashMap::new() });
                     let guard = UpGuard(&self);
                     if let Some(way) = self.purpose.way() {
                         let message = PeerIn::Up { addr: self.addr.clone(), peer: hello };
@@ -107,7 +103,8 @@ impl Dial {
                     }
                     let result = tokio::select! {
                         result = self.run_stream(stream, &mut queued) => result,
-                        () = polled_when_woken(self.peers.tls.outdated(renewals, certificate.as_ref())) => Ok(()),
+                        () = polled_when_woken(self.peers.tls.outdated(renewals, proven.certificate.as_ref())) => Ok(()),
+                        () = polled_when_woken(self.peers.tls.distrusted(&identity, &proven)) => Ok(()),
                     };
                     if let Err(error) = result {
                         tracing::debug!(addr = self.addr, purpose = ?self.purpose, %error, "peer stream closed");
@@ -137,21 +134,28 @@ impl Dial {
         }
     }
 
-    /// Connects with TLS if this node has it configured. If plaintext is allowed, falls back to it when the peer has no
-    /// TLS or a certificate is invalid.
+    /// Connects with the best method that works.
     async fn connect(&self) -> io::Result<Connected> {
-        let tls = &self.peers.tls;
-        let mut connected = match (tls.node(), tls.required_reason()) {
-            (None, Some(reason)) => Err(io::Error::other(format!("{TLS}{reason}, but tls.mode is off on this node"))),
-            (node, _) => self.connect_with(node.is_some()).await,
+        let (mut methods, mut problem) = (self.peers.tls.methods().into_iter().peekable(), None);
+        let connected = loop {
+            let method = methods.next().expect("there is at least one method");
+            let error = match self.connect_with(method).await {
+                Ok(connected) => break Ok(connected),
+                Err(error) => error,
+            };
+            let has_other = methods.peek().is_some();
+            // Release 0.4 treats an unknown handshake as a client's, and closes it at its connection limit.
+            let may_be_full = self.peers.tls.is_upgrading()
+                && matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset);
+            if has_other && (may_be_full || mareedb_tls::tls_error(&error).is_some_and(mareedb_tls::is_unsupported)) {
+                continue;
+            }
+            let is_certificate_rejected = method == Method::Certificate && tls_problem(&error).is_some();
+            problem = problem.or_else(|| tls_problem(&error));
+            if !has_other || !is_certificate_rejected {
+                break Err(error);
+            }
         };
-        let mut problem = connected.as_ref().err().and_then(tls_problem);
-        if problem.is_some() && tls.node().is_some() && tls.required_reason().is_none() {
-            let peer_is_plaintext =
-                connected.as_ref().err().and_then(mareedb_tls::tls_error).is_some_and(mareedb_tls::is_plaintext);
-            problem.take_if(|_| peer_is_plaintext);
-            connected = self.connect_with(false).await;
-        }
         let mut known = self.queue.tls_problem.lock();
         if let Some(reason) = problem.as_ref().filter(|_| problem != *known && self.purpose == Purpose::Peer) {
             tracing::warn!(addr = self.addr, "TLS connection to peer failed: {reason}");
@@ -161,7 +165,7 @@ impl Dial {
     }
 
     /// Connects, exchanges hellos, and requests the peer's clock if the stream is for calls.
-    async fn connect_with(&self, has_tls: bool) -> io::Result<Connected> {
+    async fn connect_with(&self, method: Method) -> io::Result<Connected> {
         let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
         let mine =
             self.peers.hello(self.node).ok_or_else(|| io::Error::other("this node's identity is not known yet"))?;
@@ -171,28 +175,11 @@ impl Dial {
         if self.purpose == Purpose::Client {
             SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
         }
-        let (stream, certificate): (Socket, _) = if has_tls {
-            let connected = timeout(CONNECT_TIMEOUT, self.peers.tls.connect(stream)).await.map_err(timed_out)?;
-            // A node without TLS treats the handshake as a client connection, and closes it if it is at its connection
-            // limit.
-            let may_be_full = |error: &io::Error| {
-                matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)
-                    && self.peers.tls.required_reason().is_none()
-            };
-            let (stream, certificate) = connected.map_err(|error| match may_be_full(&error) {
-                true => io::Error::other(format!("{TLS}the peer closed the connection")),
-                false => error,
-            })?;
-            (stream, Some(certificate))
-        } else {
-            (Box::new(stream), None)
-        };
-        let me = mine.identity.clone();
+        let (tls, me, mut first) = (&self.peers.tls, mine.identity.clone(), BytesMut::from(&MAGIC[..]));
+        Codec::default().encode(Frame::Open(Box::new((self.purpose, mine))), &mut first)?;
+        let connected = timeout(CONNECT_TIMEOUT + HELLO_TIMEOUT, tls.connect(stream, method, &first));
+        let (stream, proven) = connected.await.map_err(timed_out)??;
         let mut framed = Framed::new(stream, Codec::HELLOS);
-        // Send the magic and the hello in one write. If the peer rejects the certificate, a second write would hit its
-        // reset and hide the reason.
-        framed.write_buffer_mut().extend_from_slice(MAGIC);
-        framed.send(Frame::Open(Box::new((self.purpose, mine)))).await?;
         let response = timeout(HELLO_TIMEOUT, framed.next()).await.map_err(timed_out)?;
         let hello = match response {
             Some(Ok(Frame::Accept(hello))) => match rejection(&me, &hello) {
@@ -202,35 +189,40 @@ impl Dial {
             // SEC-4: a node that trusts this rejection stops serving permanently.
             Some(Ok(Frame::Reject(reason)))
                 if reason.starts_with(RECOVERED)
-                    && certificate.as_ref().is_some_and(|it| !self.peers.is_member_certificate(it)) =>
+                    && (proven.certificate.is_some() || !tls.is_upgrading())
+                    && !self.peers.is_member(&proven) =>
             {
+                self.peers.pass_on_introduction(&reason);
                 return Err(io::Error::other("ignoring a recovery reported by a node that is not a member"));
             }
             Some(Ok(Frame::Reject(reason))) => {
-                return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+                return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason.lines().next().unwrap_or_default()));
             }
             Some(Ok(_)) => return Err(io::Error::other("the peer did not respond with a hello")),
             Some(Err(error)) => return Err(error),
             None => return Err(io::ErrorKind::ConnectionReset.into()),
         };
-        if let Some(reason) =
-            certificate.as_ref().and_then(|it| self.peers.identity_mismatch(&self.addr, &hello.identity, it))
-        {
+        let mismatch = |certificate| self.peers.identity_mismatch(&self.addr, &hello.identity, certificate);
+        let mismatch = proven.certificate.as_ref().and_then(mismatch);
+        if let Some(reason) = mismatch.or_else(|| tls.peer_problem(&hello.identity, &proven)) {
             return Err(io::Error::other(format!("{TLS}{reason}")));
+        }
+        if self.purpose == Purpose::Peer {
+            tls.set_dialled(&self.addr, proven.key.map(|key| (hello.identity.incarnation, key)));
         }
         // BFT-14: only calls have replies, and BFT mode makes no calls.
         *framed.codec_mut() = if self.purpose == Purpose::Client { Codec::default() } else { Codec::NOTHING };
         if self.purpose != Purpose::Client {
             // Calls keep the small default, because a command ages while it is buffered (LIVE-6).
             framed.set_backpressure_boundary(BATCH_BYTES);
-            return Ok(Connected { stream: framed, hello, certificate });
+            return Ok(Connected { stream: framed, hello, method, proven });
         }
         let clock_request = self.clock.lock().for_start(hello.start).request();
         framed.send(clock_request).await?;
         let response = timeout(HELLO_TIMEOUT, framed.next()).await.map_err(timed_out)?;
         match response.transpose()? {
             Some(Frame::Reply(CLOCK_CALL, reply)) if self.on_clock_reply(&reply) => {
-                Ok(Connected { stream: framed, hello, certificate })
+                Ok(Connected { stream: framed, hello, method, proven })
             }
             _ => Err(io::Error::other("the peer did not respond to the clock request")),
         }
@@ -316,7 +308,7 @@ impl Dial {
                 let clock_request = self.clock.lock().next_request();
                 if let Some(clock_request) = clock_request {
                     // Bypass the queue limit, because no further clock request is sent until this one has a reply.
-                    self.queue.force_push(clock_request);
+                    self.queue.force_push(clock_request, |_| true);
                 }
             }
         };

@@ -4,6 +4,8 @@ use crate::peer::{QUEUED_BYTES_MAX, TARGETS_MAX, clock};
 use bytes::{Bytes, BytesMut};
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::gateway::Target;
+use mareedb_ipc::wire::keyring::{Keyring, Phase};
+use mareedb_ipc::wire::peer::{PeerChannel, PeerOut};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::hello::NodeIdentity;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, RandomId};
@@ -47,13 +49,9 @@ impl Fixture {
         let outbox = Outbox::for_sender(&channel, || {});
         let bulk = gateway.sender(Role::Consensus, Channel::Bulk);
         let bulk = Outbox::for_sender(&bulk, || {});
-        Fixture {
-            peers: Peers::new(RandomId(1), outbox.clone(), bulk),
-            outbox,
-            channel,
-            receiver: consensus.receiver(Role::Gateway, Channel::Peer),
-            _node: node,
-        }
+        let peers = Peers::new(RandomId(1), outbox.clone(), bulk);
+        peers.tls.use_plaintext();
+        Fixture { peers, outbox, channel, receiver: consensus.receiver(Role::Gateway, Channel::Peer), _node: node }
     }
 
     fn dial(&self, addr: &str) {
@@ -241,7 +239,7 @@ async fn the_clock_is_polled_even_if_the_send_queue_is_full() {
         clock_requests.wait_for(|clock_requests| *clock_requests == 2).await.unwrap();
         let queue = fixture.peers.queue(&leader.addr(), Purpose::Client).unwrap();
         queue.bytes.store(2 * QUEUED_BYTES_MAX, Ordering::Relaxed);
-        assert!(!queue.push(Frame::Peer(Bytes::new())));
+        assert!(!queue.push(Frame::Peer(Bytes::new()), |_| true));
         clock_requests.wait_for(|clock_requests| *clock_requests == 4).await.unwrap();
     };
     tokio::select! {
@@ -249,6 +247,25 @@ async fn the_clock_is_polled_even_if_the_send_queue_is_full() {
         () = leader.serve() => unreachable!("the leader serves forever"),
         () = check_pauses(&fixture.peers.pauses) => unreachable!("the pause check runs forever"),
     }
+}
+
+#[tokio::test]
+async fn sec_21_only_a_member_receives_data() {
+    let (fixture, leader) = (Fixture::new(), Leader::with_link_delay(Duration::ZERO));
+    let (addr, peer) = (leader.addr(), NodeIdentity { id: Some(NodeId(2)), ..me() });
+    fixture.dial(&addr);
+    let hello = Box::new(PeerHello { identity: peer.clone(), ..fixture.peers.hello(None).unwrap() });
+    let queue = fixture.peers.queue(&addr, Purpose::Peer).unwrap();
+    *queue.live.lock() = Some(LiveStream { hello, method: Method::Key, calls: HashMap::new() });
+    let is_sent = |member: RandomId, is_public| {
+        let members = [(member, NodeId(2))].into();
+        fixture.peers.tls.set_keyring(Keyring { phase: Phase::Enforced, members, ..Keyring::default() });
+        let frame = PeerOut::Frame { addr: addr.clone(), is_public, frame: "frame".into() };
+        fixture.peers.send(frame, PeerChannel::Peer);
+        queue.bytes.swap(0, Ordering::Relaxed) > 0
+    };
+    assert!(is_sent(peer.incarnation, false) && is_sent(RandomId(9), true));
+    assert!(!is_sent(RandomId(9), false), "SEC-21");
 }
 
 #[tokio::test]

@@ -11,12 +11,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) fn security(out: &mut Text, router: &Router) {
     let (tls, count) = (&router.peers().tls, |count: &AtomicU64| count.load(Ordering::Relaxed) as f64);
     let name = "mareedb_certificate_expiry_seconds";
-    out.family(name, "gauge", "Time until this node's certificate expires, negative once expired. Absent without TLS.");
-    if let Some(node) = tls.node() {
-        out.sample(name, &[], node.expires_unix_s as f64 - (wall_ms() / 1_000) as f64);
+    out.family(
+        name,
+        "gauge",
+        "Time until this node's certificate expires, negative once expired. Absent without certificate files.",
+    );
+    if let Some(expires_unix_s) = tls.node().and_then(|node| node.expires_unix_s()) {
+        out.sample(name, &[], expires_unix_s as f64 - (wall_ms() / 1_000) as f64);
     }
     let name = "mareedb_certificate_lifetime_seconds";
-    out.family(name, "gauge", "Total validity period of the certificate that expires first. Absent without TLS.");
+    out.family(
+        name,
+        "gauge",
+        "Total validity period of the certificate that expires first. Absent without certificate files.",
+    );
     let first = tls.node().and_then(|node| needed_certificates(&node).min_by_key(|it| it.expires_unix_ms));
     if let Some(first) = first {
         out.sample(name, &[], (first.expires_unix_ms.saturating_sub(first.begins_unix_ms) / 1_000) as f64);

@@ -31,7 +31,7 @@ pub(super) fn routes() -> Vec<Route> {
         route(Method::GET, "/openapi.json", operation::DOCUMENTATION, openapi::serve)
             .summary("openapi", "Get this OpenAPI document")
             .response("An OpenAPI 3.1 document.", &[content(JSON, |_| json!({ "type": "object" }))]),
-        route(Method::GET, "/cluster", operation::MONITORING, console::page)
+        route(Method::GET, "/cluster", operation::DOCUMENTATION, console::page)
             .summary("dashboard", "Open the console")
             .description("A dashboard page that refreshes automatically and loads no external resources.")
             .response("The HTML page.", &[content("text/html", STRING)]),

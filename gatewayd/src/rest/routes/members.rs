@@ -136,6 +136,11 @@ pub(super) fn routes() -> Vec<Route> {
             .description(
                 "After this request, no node can be downgraded to the previous release. The request has no body.",
             )
+            .parameters(&[query(
+                "stay_open",
+                BOOLEAN,
+                "Confirms that an open cluster may remain open to anonymous clients.",
+            )])
             .response(JOB_STARTED, &[document::<rest::Jobs>()])
             .statuses(&[WRONG_STATE, NO_LEADER, CHANGE_UNKNOWN]),
         route(Method::PUT, "/v1/cluster/licence", operation::INSTALL_LICENCE, members::install_licence)

@@ -49,25 +49,13 @@ async fn mem_12_the_first_node_keeps_confirming_its_users_while_consensusd_resta
 }
 
 #[tokio::test]
-async fn access_2_a_member_that_serves_etcd_does_not_trust_records_without_accounts() {
-    use crate::auth::ReadConsistency;
-    use mareedb_api::v1;
-    for serves_etcd in [false, true] {
-        let mut config = Config::default();
-        (config.tls.mode, config.etcd.enabled) = (TlsMode::Off, serves_etcd);
-        let mut node = TestNode::without_policy(config);
-        let router = node.router.clone();
-        let mut follower = pin!(router.follow_views());
-        report(&mut node, ClusterView { access: Some(bytes::Bytes::new()), ..view(1, 1) });
-        assert!(futures::poll!(follower.as_mut()).is_pending());
-        assert_eq!(router.access.policy(ReadConsistency::Linearizable).is_none(), serves_etcd, "ACCESS-2");
-
-        // Only the leader reports these accounts, and the view stays the same.
-        let policy = v1::Policy { number: 1, etcd: Some(v1::EtcdAccounts::default()), ..Default::default() };
-        router.offer_policy(&prost::Message::encode_to_vec(&policy).into());
-        assert!(futures::poll!(follower.as_mut()).is_pending());
-        assert!(router.access.may_change_elsewhere());
-    }
+async fn access_2_a_member_does_not_trust_its_own_records_without_the_leader() {
+    let mut node = TestNode::without_policy(Config::default());
+    let router = node.router.clone();
+    let mut follower = pin!(router.follow_views());
+    report(&mut node, ClusterView { access: Some(bytes::Bytes::new()), ..view(1, 1) });
+    assert!(futures::poll!(follower.as_mut()).is_pending());
+    assert!(router.access.policy(crate::auth::ReadConsistency::Linearizable).is_none(), "ACCESS-2");
 }
 
 #[tokio::test]

@@ -233,6 +233,7 @@ impl Name {
             b"token" => Name::Token,
             b"hasleader" => Name::HasLeader,
             b"origin" | b"grpc-metadata-hasleader" => Name::Unusual,
+            name if crate::rest::is_proxy_header(name) => Name::Unusual,
             b"grpc-encoding" => Name::Encoding,
             b"content-length" | b"content-encoding" | b"connection" | b"keep-alive" | b"proxy-connection"
             | b"transfer-encoding" | b"upgrade" | b"host" | b"expect" => Name::Unusual,
@@ -250,8 +251,8 @@ impl Name {
             6 | 7 => Name::Scheme,
             23 => Name::Authorization,
             31 => Name::ContentType,
-            // :status, content-encoding, content-length, expect, host, transfer-encoding.
-            8..=14 | 26 | 28 | 35 | 38 | 57 => Name::Unusual,
+            // :status, content-encoding, content-length, expect, host, transfer-encoding, via.
+            8..=14 | 26 | 28 | 35 | 38 | 57 | 60 => Name::Unusual,
             _ => Name::Other,
         }
     }

@@ -3,7 +3,7 @@
 use super::Port;
 use super::client_stream::Requests;
 use super::serving::KEEP_ALIVE;
-use crate::auth::{Caller, Client, Transport};
+use crate::auth::{Caller, Client, Locality, Transport};
 use crate::etcd::{EtcdApi, Format, Target};
 use crate::grpc;
 use crate::grpc::decompression::{Encoding, Inflated};
@@ -67,7 +67,7 @@ impl Gate {
             connected_at,
             requests: Arc::default(),
             // This placeholder is replaced once the client is identified.
-            client: Arc::new(Client { is_local: false, ..Client::local(Transport::Plain) }),
+            client: Arc::new(Client::remote(Transport::Plain)),
         }
     }
 
@@ -158,6 +158,7 @@ impl Gate {
             requests: self.requests.clone(),
             version: request.version(),
             origin,
+            is_from_script: request.headers().contains_key("x-requested-with"),
         }
     }
 }
@@ -169,6 +170,8 @@ struct CommonHeaders {
     version: Version,
     /// The request's origin, if it is allowed.
     origin: Option<HeaderValue>,
+    /// Whether a page has sent the request, and asks for credentials itself.
+    is_from_script: bool,
 }
 
 impl CommonHeaders {
@@ -176,6 +179,11 @@ impl CommonHeaders {
     fn add_to(self, mut response: Response<ResponseBody>) -> Response<ResponseBody> {
         if let Some(origin) = self.origin {
             rest::add_cors_headers(response.headers_mut(), origin);
+        }
+        if let Some(challenge) =
+            response.headers_mut().get_mut(header::WWW_AUTHENTICATE).filter(|_| self.is_from_script)
+        {
+            *challenge = HeaderValue::from_static("Bearer");
         }
         if let Some(allowed) = response.headers_mut().get_mut(header::ALLOW)
             && let Ok(methods) = allowed.to_str()
@@ -237,7 +245,10 @@ impl<B: ReceivedBody> Service<Request<B>> for Gate {
             Ok(admitted) => admitted,
             Err(rejection) => return Either::Left(ready(Ok(headers.add_to(self.rejected(rejection, protocol, etcd))))),
         };
-        let auth = RequestAuth::new(&request, operation.rule, protocol, self.client.clone());
+        let mut auth = RequestAuth::new(&request, operation.rule, protocol, self.client.clone());
+        if auth.caller.locality != Locality::Remote && rest::is_relayed(&self.router, &request) {
+            auth.caller.locality = Locality::Remote;
+        }
         let (Api::Etcd { calls, .. }, Some(target)) = (&self.api, etcd) else {
             let response = self.serve_native(request, protocol, operation.response, auth, admitted.capacity);
             return Either::Right(self.run(response, headers, open));

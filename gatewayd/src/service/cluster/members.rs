@@ -120,6 +120,25 @@ fn rejection_if_applied(action: &MembersAction, view: Option<&ClusterView>) -> O
 }
 
 impl ClusterAdmin {
+    /// Starts to finalize an upgrade. An open cluster must not stay open by accident, so that needs `stay_open`.
+    pub(crate) async fn finalize(
+        &self,
+        caller: &Caller,
+        stay_open: bool,
+        deadline: Instant,
+    ) -> Result<v1::JobsResponse, ApiError> {
+        if !stay_open
+            && self.router.peers().tls.is_upgrading()
+            && self.router.await_policy(ReadConsistency::Local, deadline).await?.is_open()
+        {
+            return Err(precondition(
+                "the upgrade was not finalized: anyone who can reach a node can read and write all keys, so you have to choose whether that stays so",
+                "To require credentials from other machines now, run as root: maree-db-cli cluster finalize --close. To hand out credentials first, use --stay-open.",
+            ));
+        }
+        self.change_members(caller, MembersAction::Finalize, deadline).await
+    }
+
     /// Sends a change to the cluster leader and retries until the response is final. A retry does not start the change
     /// twice.
     ///
@@ -175,7 +194,7 @@ impl ClusterAdmin {
             self.router.wait_to_retry(RETRY_DELAY, deadline).await;
             // ACCESS-2: the permission may have been revoked while the request was waiting.
             let privilege = match request.action {
-                MembersAction::Jobs => Power::Monitor,
+                MembersAction::Jobs => Power::Status,
                 MembersAction::SetPolicy { .. } => Power::Admin,
                 _ => Power::Operator,
             };
@@ -391,8 +410,7 @@ impl ClusterAdmin {
                 "this node requires authentication, but the node at {addr} {message}; in BFT mode each node has its \
                  own users"
             ),
-            "Nothing was approved. Start that node, run maree-db-cli user add and maree-db-cli auth close on its \
-             machine, then retry.",
+            "Nothing was approved. Start that node, run maree-db-cli auth close --defaults on its machine, then retry.",
         ))
     }
 }

@@ -3,6 +3,7 @@
 use super::{EtcdError, EtcdService};
 use crate::auth::audit::{Entry, Event, Subject};
 use crate::auth::{Caller, Credential, Grant, Policy, ReadConsistency, Requirement, login};
+use crate::router::CREDENTIALS_COMMAND;
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode, etcd as pb};
 use mareedb_ipc::world::wall_ms;
@@ -57,7 +58,6 @@ impl EtcdService {
     ) -> Result<pb::AuthenticateResponse, EtcdError> {
         let (router, pb::AuthenticateRequest { name, password }) = (&self.router, request);
         let policy = router.await_policy(ReadConsistency::Linearizable, deadline).await?;
-        router.check_transport(&caller.client)?;
         let own = policy.for_caller(caller);
         if own.mode == AuthMode::Off {
             return Err(EtcdError::AuthNotEnabled);
@@ -65,7 +65,7 @@ impl EtcdService {
         let credential = Credential::from_login(&name, &password, own);
         let is_token = credential.is_token();
         // The request's own credential is ignored, because clients send the token that they want to replace.
-        let caller = Caller::new(caller.client.clone(), Some(Arc::new(credential))).on_etcd_port();
+        let caller = Caller { credential: Some(Arc::new(credential)), ..caller.clone() };
         let grant =
             timeout_at(deadline, router.grant_of(&caller, &policy, true)).await.map_err(|_| EtcdError::TimedOut)?;
         router
@@ -120,6 +120,24 @@ impl EtcdService {
             return Err(EtcdError::Other(Code::FailedPrecondition, message.into()));
         }
         Ok(pb::AuthDisableResponse { header: self.auth_header(deadline).await? })
+    }
+
+    /// Tells a client without credentials how to get them. Where etcd's own accounts may have been enabled since it
+    /// connected, it gets etcd's error instead, which makes it log in.
+    pub(crate) fn explain_denial(&self, caller: &Caller, error: EtcdError) -> EtcdError {
+        let policy = || self.router.access.policy(ReadConsistency::Local);
+        match error.for_caller(caller) {
+            EtcdError::UserEmpty
+                if caller.is_unnamed() && policy().is_some_and(|it| it.for_caller(caller).trusts_machine()) =>
+            {
+                let message = format!(
+                    "credentials are needed. To create them, run as root on a node: {CREDENTIALS_COMMAND} \
+                     --etcd-write PREFIX --format etcd --dir DIR"
+                );
+                EtcdError::Other(Code::InvalidArgument, message)
+            }
+            error => error,
+        }
     }
 
     /// Explains the denial of an anonymous caller while authentication is off, when etcd would let anyone manage users

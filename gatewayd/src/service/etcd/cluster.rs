@@ -3,6 +3,7 @@
 use super::{EtcdError, EtcdService};
 use crate::auth::{Caller, ReadConsistency, Requirement, Transport};
 use crate::router::{PartitionRef, restoring};
+use crate::tls::Method;
 use crate::view::etcd_url;
 use mareedb_api::{ApiError, ErrorCode, etcd as pb};
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
@@ -100,7 +101,7 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<pb::MemberListResponse, EtcdError> {
         // An anonymous call is expected, so it is not logged as a denial.
-        let is_anonymous = caller.credential.is_none() && caller.client.certificate.is_none();
+        let is_anonymous = caller.is_unnamed();
         let need = if is_anonymous { Requirement::Nothing } else { Requirement::AnyPermission };
         let grant = self.router.allow(caller, OPERATION, need, ReadConsistency::Local, deadline).await;
         let has_permission = match grant {
@@ -123,14 +124,15 @@ impl EtcdService {
     /// Lists the members, followed by those that have not been started. As in etcd, these have no name.
     pub(super) fn members(&self, caller: &Caller, view: &ClusterView, with_details: bool) -> Vec<pb::Member> {
         let uses_tls = caller.client.transport != Transport::Plain;
-        let has_tls = |addr: &str| !self.router.peers().is_plain(addr);
+        let (peers, own_method) = (self.router.peers(), self.router.peers().tls.methods()[0]);
+        let has_certificate = |addr: &str| peers.method(addr) == Method::Certificate;
         let peer_urls = |node: NodeId| {
-            let url = |addr: &str| format!("{}://{addr}", if has_tls(addr) { "https" } else { "http" });
+            let url = |addr: &str| format!("{}://{addr}", if has_certificate(addr) { "https" } else { "http" });
             Vec::from_iter(peer_addr(view, node).filter(|_| with_details).map(url))
         };
         let started = view.members.iter().map(|member| {
-            // A TLS client gets no URL for a member that it could reach only in plaintext.
-            let url = etcd_url(member, uses_tls && has_tls(&member.addr));
+            // A TLS client gets no URL for a member that has no TLS, or a certificate from another CA.
+            let url = etcd_url(member, uses_tls && peers.method(&member.addr) == own_method);
             pb::Member {
                 id: self.member_id(member.id),
                 name: if with_details { member.name.clone() } else { String::new() },

@@ -1,7 +1,8 @@
 // Keeps the page up to date. Uses the event stream, and polls when the tab is hidden or the node rejects the stream.
 import type { History, Overview } from "../api.ts";
 import { defaultWindow } from "../timeline/zoom.ts";
-import { fetchJson } from "./request.ts";
+import { Denied, fetchJson } from "./request.ts";
+import { type Session, storeSession } from "./session.ts";
 import { open } from "./stream.ts";
 
 export type TimeWindow = "10m" | "1h" | "6h" | "7d";
@@ -22,6 +23,8 @@ export interface FeedState {
   timeWindow: TimeWindow;
   /** Why the last history request failed; empty after a success. */
   historyError: string;
+  /** The status with which the node has denied the page's credentials, or 0. */
+  denial: number;
 }
 
 const messageOf = (error: unknown): string => (error instanceof Error ? error.message : String(error));
@@ -46,6 +49,7 @@ export class Feed {
     history: null,
     timeWindow: "1h",
     historyError: "",
+    denial: 0,
   };
   readonly #onChange: (state: FeedState) => void;
   #close = () => {};
@@ -72,6 +76,13 @@ export class Feed {
     this.#connect();
   }
 
+  /** Continues with other credentials, or without any. What the previous ones have shown is dropped. */
+  signIn(session: Session | null): void {
+    storeSession(session);
+    this.#update({ overview: null, history: null, overviewError: "", denial: 0, receivedAt: Date.now(), staleMs: 0 });
+    this.#connect();
+  }
+
   select(timeWindow: TimeWindow): void {
     this.#isWindowAutomatic = false;
     this.#setWindow(timeWindow);
@@ -94,6 +105,7 @@ export class Feed {
     clearTimeout(this.#historyTimer);
     this.#isStreaming = false;
     this.#graceUntil = Date.now() + OVERDUE_MS;
+    if (this.state.denial !== 0) return;
     if (document.hidden) {
       this.#poll(HIDDEN_POLL_MS);
       return;
@@ -125,6 +137,11 @@ export class Feed {
       const overview = await fetchJson<Overview>("/v1/cluster/overview");
       if (generation === this.#generation) this.#onOverview(overview, interval / 1000);
     } catch (error) {
+      if (error instanceof Denied && generation === this.#generation) {
+        this.#update({ overview: null, history: null, denial: error.status });
+        this.#connect();
+        return;
+      }
       this.#update({ overviewError: messageOf(error) });
       if (isHidden) this.#checkStaleness(true);
     }
@@ -135,10 +152,12 @@ export class Feed {
   async #fetchHistory(): Promise<void> {
     clearTimeout(this.#historyTimer);
     const { timeWindow } = this.state;
+    const generation = this.#generation;
     try {
       const history = await fetchJson<History>(`/v1/cluster/history?window=${timeWindow}`);
-      this.#onHistory(history);
+      if (generation === this.#generation) this.#onHistory(history);
     } catch (error) {
+      if (error instanceof Denied) return;
       this.#update({ historyError: messageOf(error) });
     }
     const isStreamed = timeWindow === "1h" && this.#isStreaming;

@@ -1,5 +1,6 @@
-// Wraps EventSource, which reports neither why a stream failed nor that the host has stopped responding.
+// Reads the node's server-sent events. EventSource cannot send credentials, and does not notice a silent host.
 import type { History, Overview } from "../api.ts";
+import { requestHeaders } from "./session.ts";
 
 export interface Listener {
   overview(overview: Overview): void;
@@ -12,13 +13,14 @@ const IDLE_TIMEOUT_MS = 5000;
 
 /** Opens the stream and returns a function that closes it without notifying the listener. */
 export function open(listener: Listener): () => void {
-  const source = new EventSource("/v1/cluster/events");
+  const controller = new AbortController();
   let idleTimer = 0;
   const close = () => {
     clearTimeout(idleTimer);
-    source.close();
+    controller.abort();
   };
   const fail = (rejected: boolean) => {
+    if (controller.signal.aborted) return;
     close();
     listener.closed(rejected);
   };
@@ -26,15 +28,26 @@ export function open(listener: Listener): () => void {
     clearTimeout(idleTimer);
     idleTimer = setTimeout(fail, IDLE_TIMEOUT_MS, false);
   };
-  const on = <T>(name: string, notify: (document: T) => void) =>
-    source.addEventListener(name, (event: MessageEvent<string>) => {
-      resetTimer();
-      notify(JSON.parse(event.data));
-    });
-  on<Overview>("overview", (overview) => listener.overview(overview));
-  on<History>("history", (history) => listener.history(history));
-  // The state is CLOSED after an error response, and CONNECTING after a lost connection.
-  source.onerror = () => fail(source.readyState === EventSource.CLOSED);
+  const dispatch = (event: string) => {
+    const name = /^event: (\w+)/m.exec(event)?.[1];
+    const data = /(?:^|\n)data: ([^\n]*)/.exec(event)?.[1];
+    if (data === undefined || controller.signal.aborted) return;
+    resetTimer();
+    if (name === "overview" || name === "history") listener[name](JSON.parse(data));
+  };
+  const read = async () => {
+    const response = await fetch("/v1/cluster/events", { signal: controller.signal, headers: requestHeaders("text/event-stream") });
+    if (!response.ok || !response.body) return fail(true);
+    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+    let incomplete = "";
+    for (let part = await reader.read(); !part.done; part = await reader.read()) {
+      const events = (incomplete + part.value).split("\n\n");
+      incomplete = events.pop() ?? "";
+      events.forEach(dispatch);
+    }
+    fail(false);
+  };
   resetTimer();
+  read().catch(() => fail(false));
   return close;
 }

@@ -196,6 +196,8 @@ pub const MIN_LEVEL: u32 = 5;
 /// The format level of release 0.5, from which the work of one entry is bounded. `docs/formats/state.md` lists its
 /// other rules.
 pub const BOUNDED_LEVEL: u32 = 6;
+/// The format level from which all peers prove their keys, and a new cluster rejects other machines' requests.
+pub const KEYS_LEVEL: u32 = 6;
 /// The format level from which an etcd write may read and delete any number of keys, each etcd lease ends in its own
 /// revision, and the events of an etcd revision are in the order of its operations.
 pub const SCALE_LEVEL: u32 = 5;

@@ -1,7 +1,21 @@
 //! The handshake with which a node identifies itself to a peer.
 
 use crate::wire::{NodeId, RandomId};
+use mareedb_trust::hash::sha256;
 use serde::{Deserialize, Serialize};
+
+/// A public Ed25519 key.
+pub type PublicKey = [u8; 32];
+
+/// Returns the incarnation of a data directory with this key. Whoever knows the incarnation can thus verify the key.
+pub fn incarnation_of(key: &PublicKey) -> RandomId {
+    RandomId(u128::from_be_bytes(*sha256(&[key]).first_chunk().expect("a SHA-256 digest has 32 bytes")))
+}
+
+/// Returns what a node signs to let another key prove its identity on peer connections.
+pub fn link_key_statement(link_key: &[u8]) -> Vec<u8> {
+    [b"mareedb link key\n", link_key].concat()
+}
 
 /// The first frame in each direction of a peer stream. Its fields must never change, because older nodes reject a hello
 /// with extra fields. Send new information in a separate frame.

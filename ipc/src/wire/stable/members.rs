@@ -110,6 +110,18 @@ pub struct Obstacles {
     pub awaited: Vec<NodeId>,
 }
 
+impl MembersAction {
+    /// Describes the action for the log, which contains no keys.
+    pub fn without_keys(&self) -> String {
+        match self {
+            MembersAction::Guard { .. } => "change a guard".into(),
+            MembersAction::SetPolicy { .. } => "change the users".into(),
+            MembersAction::Partition(super::partition::PartitionAction::Split { .. }) => "split a partition".into(),
+            other => other.to_string(),
+        }
+    }
+}
+
 /// Describes the action without revealing secrets. The text is stored in audit events.
 impl fmt::Display for MembersAction {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -142,6 +154,11 @@ impl fmt::Display for MembersAction {
 
 /// The key of the metadata record that holds the users and their permissions (docs/formats/metadata.md).
 pub const POLICY_RECORD_KEY: &str = "auth";
+/// The key of the metadata record that exists once a cluster has any. No key lies between it and [`POLICY_RECORD_KEY`].
+pub const CLUSTER_RECORD_KEY: &str = "cluster";
+/// The policy of a new cluster, as gateways encode it. Other machines may read only the status.
+pub const INITIAL_POLICY: &[u8] =
+    b"\x08\x01\x12\x06closed\x2a\x08\x12\x06status\x4a\x1e\x12\x06backup\x12\x08operator\x12\x06proofs\x22\x00\x32\x00";
 /// The key of the metadata record that exists once the cluster has the etcd key space.
 pub const ETCD_RECORD_KEY: &str = "etcd";
 /// The key prefix of the metadata records that hold an [`AuditRecord`].

@@ -70,7 +70,7 @@ async fn finalize_on(cluster: &TestCluster, at: usize) -> bool {
     // A validator accepts an approval only from its own machine, so the CLI runs in the node's network namespace.
     let config = cluster.node(at).config.clone();
     let mut command = cluster.node(at).command(&cluster.server.with_file_name("maree-db-cli"));
-    command.arg("--config").arg(config).args(["cluster", "finalize"]);
+    command.arg("--config").arg(config).args(["cluster", "finalize", "--stay-open"]);
     let approval = tokio::task::spawn_blocking(move || command.output()).await;
     matches!(approval, Ok(Ok(output)) if output.stdout.starts_with(b"The upgrade is finished"))
 }

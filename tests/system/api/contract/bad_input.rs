@@ -1,13 +1,11 @@
 //! Tests that invalid or oversized input is rejected or served, and never crashes a daemon.
 
 use super::*;
-use crate::support::peer::{Peer, non_member};
+use crate::support::peer::{identity_of, key_of, open_with_key};
 use mareedb_gatewayd::peer::frame::{Call, Reply};
 use mareedb_ipc::wire::stable::command::{Cause, Command, Rules, encode_command};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
-use mareedb_ipc::wire::stable::hello::NodeIdentity;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId};
-use tokio::net::TcpStream;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_input_is_rejected_before_it_can_crash_a_daemon() {
@@ -21,21 +19,15 @@ async fn invalid_input_is_rejected_before_it_can_crash_a_daemon() {
     let large = format!(r#"{{"compare":[{compare},{compare}],"success":[{{"get":{{"key":"x"}}}}],"failure":[]}}"#);
     assert_error(&txn(node, &large).await, 413, "VALUE_TOO_LARGE");
     // Use the peer protocol to send an undecodable command, and a command that only a leader may propose.
-    let member = open(&testbed.cluster.nodes[1], non_member("stranger")).await.identity;
+    let (key, member) = (key_of(&testbed.cluster.nodes[1]), identity_of(&testbed.cluster.nodes[1]).await);
     let lead = Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules: Rules::default() };
     for command in [Bytes::from_static(&[0xff]), encode_command(&lead)] {
         let propose = Call::ProposeSoon { group: FIRST_DATA_GROUP, command, clock_us_min: 0 };
-        let reply = open(node, member.clone()).await.call(propose).await.unwrap();
+        let reply = open_with_key(node, &key, member.clone()).await.unwrap().call(propose).await.unwrap();
         assert!(matches!(&reply, Reply::Proposed(Err(ConsensusError::Rejected(_)))), "{reply:?}");
     }
     put_ok(node, "after", b"v").await;
     assert_eq!(pids(), before, "{}", node.log_tail());
-}
-
-/// Opens a peer stream, as another node's gatewayd would.
-async fn open(node: &Node, identity: NodeIdentity) -> Peer<TcpStream> {
-    let stream = TcpStream::connect(node.grpc()).await.unwrap();
-    Peer::open(stream, identity).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,6 +2,7 @@
 //! deadlines.
 
 use super::*;
+use crate::security::OPEN;
 use crate::support::healthy;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -96,10 +97,11 @@ async fn responses_list_allowed_methods_and_forbid_caching() {
     assert!(revision.parse::<u64>().unwrap() >= put["revision"].as_str().unwrap().parse().unwrap());
     assert_eq!(list.headers["mareedb-revision"], *revision);
     // An oversized upload is rejected before its body is sent.
-    let upload = "PUT /v1/kv/big HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-length: 9999999\r\n\r\n";
+    let upload =
+        "PUT /v1/kv/big HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\ncontent-length: 9999999\r\n\r\n";
     let response = exchange(node, node.rest().to_string(), upload).await;
     assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
-    let rest = "GET /v1/kv/k HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
+    let rest = "GET /v1/kv/k HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
     let response = exchange(node, node.grpc(), rest).await;
     assert!(response.starts_with("HTTP/1.1 415 ") && response.contains("port 8080"), "{response}");
 }
@@ -107,7 +109,7 @@ async fn responses_list_allowed_methods_and_forbid_caching() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cross_origin_requests_are_rejected_unless_the_origin_is_allowed() {
     let origin = "https://app.example";
-    let testbed = one_node().await;
+    let testbed = healthy(test_cluster(1, OPEN)).await;
     let node = &testbed.cluster.nodes[0];
     let cross_origin = [("origin", origin), ("content-type", "text/plain")];
     let rejected = call(node, Method::PUT, "/v1/kv/k", &cross_origin, b"1").await;
@@ -117,7 +119,7 @@ async fn cross_origin_requests_are_rejected_unless_the_origin_is_allowed() {
     assert!(!get.headers.contains_key("access-control-allow-origin"));
     drop(testbed);
 
-    let testbed = test_cluster(1, "");
+    let testbed = test_cluster(1, OPEN);
     testbed.cluster.nodes[0].add_setting("server", &format!("origins = [\"{origin}\"]")).unwrap();
     let testbed = healthy(testbed).await;
     let node = &testbed.cluster.nodes[0];

@@ -224,8 +224,9 @@ async fn request_bodies_are_limited_in_time_and_memory() {
     let small = "[limits]\nrequest_bytes_max = 131072\nvalue_bytes_max = 65536\n";
     let testbed = node_with(small).await;
     let node = &testbed.cluster.nodes[0];
-    let head =
-        |path: &str, length: usize| format!("PUT {path} HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n");
+    let head = |path: &str, length: usize| {
+        format!("PUT {path} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {length}\r\n\r\n")
+    };
     let start = Instant::now();
     let mut slow = connect_and_send(node, head("/v1/kv/a?timeout_ms=200", 10).as_bytes()).await;
     slow.write_all(b"12345").await.unwrap();
@@ -297,7 +298,7 @@ async fn responses_that_are_not_read_are_limited_in_memory_and_time() {
         let socket = TcpSocket::new_v4().unwrap();
         socket.set_recv_buffer_size(4096).unwrap();
         let mut stream = socket.connect(node.rest()).await.unwrap();
-        let requests = "GET /v1/kv/large HTTP/1.1\r\nhost: a\r\n\r\n".repeat(REQUESTS);
+        let requests = "GET /v1/kv/large HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(REQUESTS);
         stream.write_all(requests.as_bytes()).await.unwrap();
         await_closed_by_peer(&stream).await;
         let mut received = Vec::new();

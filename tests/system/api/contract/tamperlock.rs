@@ -255,7 +255,7 @@ async fn bad_input_is_rejected_without_crashing_a_daemon() {
     let seal = async |headers, body| call(node, Method::POST, "/v1/tamperlock/seal", headers, body).await;
     assert_error(&seal(&[], b"{}").await, 400, "BAD_REQUEST");
     let foreign = [("origin", "http://other.example")];
-    assert_error(&seal(&foreign, b"").await, 403, "FORBIDDEN");
+    assert_error(&seal(&foreign, b"").await, 401, "UNAUTHENTICATED");
     assert_error(&api.get_raw("/seal").await, 405, "BAD_REQUEST");
 
     let mut client = grpc(node).await;

@@ -21,11 +21,9 @@ fn enable(anonymous: &Etcdctl) -> Etcdctl {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcdctl_alone_protects_the_etcd_keys_of_a_new_cluster() {
-    let (testbed, dir) =
-        (serving_etcd(test_cluster(3, "").protected_by(Protection::Open)).await, tempfile::tempdir().unwrap());
+    let (testbed, dir) = (serving_etcd(test_cluster(3, crate::security::OPEN)).await, tempfile::tempdir().unwrap());
     let (node, nodes) = (&testbed.cluster.nodes[0], &testbed.cluster.nodes);
     let Some(anonymous) = Etcdctl::new(node) else { return };
-    // Followers forward the changes, although they have no TLS.
     for (number, client) in nodes.iter().filter_map(Etcdctl::new).enumerate() {
         client.ok(&format!("role add role{number}"));
     }
@@ -43,6 +41,8 @@ async fn etcdctl_alone_protects_the_etcd_keys_of_a_new_cluster() {
     // ACCESS-11: native clients keep their keys, but cannot reach the etcd keys. The accounts mean nothing to them.
     put_ok(node, "native", b"v").await;
     assert_eq!(call(node, Method::GET, "/v1/auth", &[BASIC], b"").await.status, 401);
+    let relayed = [("via", "1.1 proxy")];
+    assert_eq!(call(node, Method::POST, "/v1/cluster/nodes?addr=127.0.0.1:1", &relayed, b"").await.status, 401);
     let file = dir.path().join("backup").display().to_string();
     assert!(run(node, &["backup", &file], 1).contains("backup privilege"));
     run_as_root(node, &format!("backup {file}"));
@@ -53,7 +53,8 @@ async fn etcdctl_alone_protects_the_etcd_keys_of_a_new_cluster() {
     anonymous.ok("get k");
     anonymous.ok("auth enable");
     // This is the way back if the password is lost.
-    run_as_root(node, "auth off");
+    let policy = run_as_root(node, "auth export").replace(r#""enabled": true"#, r#""enabled": false"#);
+    assert_eq!(crate::security::run(&mut crate::security::command(node, "auth import -"), &policy).0, 0);
     anonymous.ok("user delete root");
     assert!(run_as_root(node, "auth log").contains("in the etcd accounts, enable authentication"));
 }

@@ -4,7 +4,7 @@ use super::Etcdctl;
 use crate::etcd::protocol::post;
 use crate::etcd::serving_etcd;
 use crate::security::audit::await_line;
-use crate::security::{add_user, run_as_root};
+use crate::security::{OPEN, add_user, run_as_root};
 use crate::support::test_cluster;
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::tls::Protection;
@@ -120,7 +120,7 @@ async fn changes_are_audited(node: &Node, file: &Path) {
 async fn provision(protection: Protection) {
     let dir = tempfile::tempdir().unwrap();
     let audit_file = dir.path().join("audit.jsonl");
-    let testbed = test_cluster(1, &format!("[audit]\nfile = '{}'\n", audit_file.display()));
+    let testbed = test_cluster(1, &format!("{OPEN}[audit]\nfile = '{}'\n", audit_file.display()));
     let testbed = serving_etcd(testbed.protected_by(protection)).await;
     let node = &testbed.cluster.nodes[0];
     let Some(anonymous) = Etcdctl::new(node) else { return };

@@ -112,7 +112,7 @@ async fn a_new_node_joins_a_cluster_only_after_it_is_finalized() {
     await_reason(&fourth, "RELEASE_TOO_OLD").await;
     run_ok(node, &["cluster", "add-node", "--cancel", "node4"]);
     assert!(!first_attempt.join().unwrap().status.success());
-    run_ok(node, &["cluster", "finalize"]);
+    run_ok(node, &["cluster", "finalize", "--stay-open"]);
     stop(&mut fourth);
     std::fs::remove_dir_all(&fourth.data).unwrap();
     fourth.start().unwrap();

@@ -131,7 +131,7 @@ impl Crashed {
         // In BFT mode, a quorum has to approve.
         for node in &nodes[..if self.mode == Mode::Bft { self.quorum() } else { 1 }] {
             await_json(node, "/v1/cluster", |status| status["notices"].to_string().contains("CAN_BE_FINISHED")).await;
-            run_ok(node, &["cluster", "finalize"]);
+            run_ok(node, &["cluster", "finalize", "--stay-open"]);
         }
         await_json(node, "/v1/cluster", |status| !status["notices"].to_string().contains("UPGRADE")).await;
     }

@@ -30,6 +30,15 @@ pub const ETCD_PORT: u16 = 2479;
 /// All ports that a node may listen on.
 pub const PORTS: [u16; 3] = [REST_PORT, GRPC_PORT, ETCD_PORT];
 
+/// The line in `[security]` that opens a new cluster.
+pub const OPEN: &str = "open = true";
+
+/// Returns whether a server is of this version, and not an earlier release.
+pub(crate) fn is_current(server: &std::path::Path) -> io::Result<bool> {
+    let version = std::process::Command::new(server).arg("--version").output()?.stdout;
+    Ok(String::from_utf8_lossy(&version).contains(env!("CARGO_PKG_VERSION")))
+}
+
 /// Configuration of a cluster's nodes.
 pub struct Options {
     /// The executable, `maree-db-server`.
@@ -162,6 +171,10 @@ impl Cluster {
             });
         }
         for node in &nodes {
+            // For a node in a network namespace, this process is on another machine.
+            if !node.launcher.is_empty() && is_current(&options.server)? {
+                node.add_setting("security", OPEN)?;
+            }
             crate::tls::prepare(node, &options.server)?;
         }
         Ok(Cluster { nodes })

@@ -161,7 +161,7 @@ impl PartitionCoordinator {
         }
         recovery::finish(&mut next, &reports);
         for (parent, at, reason) in splits::finish(&mut next, &reports) {
-            tracing::warn!(group = %parent, "{}", requests::split_error(&at, reason).message);
+            tracing::warn!(group = %parent, ?reason, "the partition has rejected a split");
             self.rejected_splits.insert(parent, (at, reason, now));
         }
         let confirmed = std::mem::take(&mut self.confirmed);

@@ -3,6 +3,7 @@
 
 use super::partitions::partitions_copied;
 use super::{Coordinator, Round};
+use crate::bootstrap::Bootstrap;
 use crate::gateway_replies::Call;
 use crate::host::admin::{PendingRequest, Requests, not_ready};
 use crate::host::cluster::Cluster;
@@ -25,7 +26,7 @@ use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, NodeId};
 /// The result of evaluating a pending request.
 enum Evaluation {
     Reply(Result<(), MembersError>),
-    Write(Metadata),
+    Write(Box<Metadata>),
     Wait,
 }
 
@@ -65,9 +66,13 @@ impl RequestHandler<'_> {
                 Evaluation::Write(_) if now >= pending.deadline => {
                     Some(Err(not_ready("timed out waiting for another membership change")))
                 }
-                Evaluation::Write(next) => {
+                Evaluation::Write(mut next) => {
+                    if let Some(key) = self.cluster.bootstrap().and_then(Bootstrap::signing_key) {
+                        next.endorse_new_nodes(metadata, &key);
+                    }
                     let MembersRequest { by, action, .. } = &pending.request;
                     if !std::mem::replace(&mut pending.is_logged, true) {
+                        let action = action.without_keys();
                         tracing::info!(by, %action, "applying a cluster change requested by an operator");
                     }
                     let audit_record = AuditRecord { by: by.clone(), description: action.to_string() };
@@ -150,7 +155,7 @@ impl RequestHandler<'_> {
             }
         }
         match changed {
-            Ok(Some(next)) => Evaluation::Write(next),
+            Ok(Some(next)) => Evaluation::Write(Box::new(next)),
             Ok(None) => Evaluation::Reply(Ok(())),
             Err(error) => Evaluation::Reply(Err(error)),
         }

@@ -5,8 +5,8 @@ pub(super) mod policy;
 use crate::host::timer::Timer;
 use crate::replica::{Candidacy, Replica};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
-use mareedb_ipc::world::min_level;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId};
+use mareedb_ipc::world::min_level;
 use policy::{LeaderPolicy, TransferReason, start_transfer};
 
 /// Number of maximum election timeouts without a leader change after which the data group's leadership moves to the

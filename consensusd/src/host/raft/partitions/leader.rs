@@ -108,7 +108,7 @@ fn needs_ticket(state: &PartitionState, command: &Command) -> bool {
 fn log_split(group: GroupId, command: &Command) {
     match command {
         Command::BeginSplit(split) => {
-            tracing::info!(%group, child = %split.child, at = %split.at.escape_ascii(), "starting a split")
+            tracing::info!(%group, child = %split.child, "starting a split")
         }
         Command::EndSplit { child } => tracing::info!(%group, %child, "finishing a split"),
         _ => {}

@@ -9,6 +9,7 @@ mod tests;
 use super::auth::finish_act;
 use super::{EtcdError, EtcdService};
 use crate::auth::audit::Entry;
+use crate::auth::private::Rotation;
 use crate::auth::{Caller, Policy, ReadConsistency, Requirement, Secrets};
 use crate::text::sanitize;
 use edit::{Edit, role_rights, user_rights};
@@ -37,7 +38,7 @@ impl EtcdService {
         // This comes first, so that it cannot fail after the change has been made.
         let header = self.auth_header(deadline).await?;
         let apply = |policy: &v1::Policy| edit.apply(policy, &secrets);
-        self.auth.edit_policy(caller, &apply, deadline).await?;
+        self.auth.edit_policy(caller, &apply, Rotation::None, deadline).await?;
         Ok(header)
     }
 
@@ -78,7 +79,6 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<Option<Box<Entry<'_>>>, EtcdError> {
         let policy = self.router.await_policy(ReadConsistency::Linearizable, deadline).await?;
-        self.router.check_transport(&caller.client)?;
         let grant = self.router.grant_of(caller, &policy, true).await;
         let user = grant.as_ref().ok().and_then(|grant| policy.for_caller(caller).user(&grant.user));
         if user.is_some_and(|(user, _)| is_own(user)) {

@@ -15,9 +15,14 @@ if (CA) {
 }
 const browser = await launch(home);
 try {
-  const page = await browser.newPage({ viewport: { width: 1440, height: 900 }, httpCredentials: { username: "anna", password: PASSWORD } });
+  const page = await browser.newPage({ viewport: { width: 1440, height: 900 } });
   const errors = errorsOf(page);
   await visit(page, address);
+  if (PASSWORD) {
+    await page.getByLabel("User name").fill("anna");
+    await page.getByLabel("Password or token").fill(PASSWORD);
+    await page.getByRole("button", { name: "Sign in" }).click();
+  }
   const shows = async (what: string, part: string, text: string | RegExp) => {
     const found = page.locator(part).filter({ hasText: text }).first();
     await found.waitFor();
@@ -29,7 +34,10 @@ try {
   await shows("TamperLock", "#integrity", `All ${nodes.length} replicas have the same history.`);
   if (mode === "bft") await shows("votes", "#votes", /Block [\d,]+ was decided/);
   else await shows("elections", "#leaders", nodes[0] ?? "");
-  assert.deepEqual(errors, []);
+  assert.deepEqual(
+    errors.filter((error) => !(PASSWORD && error.includes("status of 401"))),
+    [],
+  );
 } finally {
   await browser.close();
   rmSync(home, { recursive: true });

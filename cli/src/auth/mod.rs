@@ -197,7 +197,7 @@ impl Command {
                 }
                 request.turn_on = Some(true);
                 "Authentication is enabled. Anonymous clients can still read and write all keys.\nNext: \
-                 maree-db-cli auth show, then maree-db-cli auth close"
+                 maree-db-cli auth show, then maree-db-cli auth close --defaults"
                     .into()
             }
             Command::Close { defaults: true, .. } => {

@@ -100,9 +100,9 @@ pub(super) fn status(status: &v1::AuthStatus) -> String {
     }
     let member = |it: &v1::MemberAuth| {
         let number = if it.tls_mode.is_empty() { "no response".into() } else { it.number.to_string() };
-        [it.node.clone(), or_dash(&it.tls_mode), or_dash(&it.mode), number]
+        [it.node.clone(), or_dash(if it.tls_mode == "off" { "automatic" } else { &it.tls_mode }), or_dash(&it.mode), number]
     };
-    out += &format!("\n{}", table(["NODE", "TLS.MODE", "MODE", "CHANGES"], status.members.iter().map(member)));
+    out += &format!("\n{}", table(["NODE", "TLS", "MODE", "CHANGES"], status.members.iter().map(member)));
     let caller = |it: &v1::AnonymousCaller| {
         let since = ago(crate::now_ms().saturating_sub(it.at_unix_ms));
         [it.address.clone(), it.node.clone(), it.call.clone(), thousands(it.count), format!("{since} ago")]

@@ -236,6 +236,8 @@ fn apply_fields(policy: &mut v1::Policy, change: &v1::AuthChange, secrets: &Secr
     }
     if change.close_with_defaults == Some(true) {
         let v1::Policy { mode, anonymous, local, .. } = Policy::initial().document.clone();
+        // A restriction of the login users stays.
+        let local = policy.local.take().or(local);
         let [kept, local_kept] = [&anonymous, &local].map(|permissions| format_permissions(permissions.as_ref()));
         (policy.mode, policy.anonymous, policy.local) = (mode, anonymous, local);
         descriptions.push(format!("close the cluster; anonymous keeps {kept}; local users keep {local_kept}"));

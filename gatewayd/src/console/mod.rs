@@ -182,6 +182,8 @@ impl Console {
     fn diagnose(&self, input: &DiagnosticInput<'_>, view: &ClusterView) -> Diagnosis {
         let mut report_findings: Vec<v1::Reason> =
             self.report_findings.lock().iter().map(|(found, _)| found.clone()).collect();
+        // ACCESS-15: this finding names clients, so it must not outlast the state that it describes.
+        report_findings.retain(|found| input.is_open || found.code != "OPEN_TO_NETWORK");
         // A full local disk is detected immediately, even before any member is known.
         if self.status_pages.storage.get(Gauge::LogFull) == 1 {
             let dir = &self.router.config.server.data_dir;

@@ -118,6 +118,7 @@ fn open_to_network(input: &DiagnosticInput<'_>) -> v1::Reason {
     finding("OPEN_TO_NETWORK", format!("{headline}. {callers} See docs/users.md#open-or-close-a-cluster"))
         .level(level::INFO)
         .with_summary(sentence(headline).trim_end_matches('.'), callers)
+        .with_command("Once any upgrade is finalized, check credentials:", "maree-db-cli auth on")
         .with_command("Give each client credentials:", "maree-db-cli user credentials NAME --write PREFIX")
         .with_command("Then, as root on a node:", "maree-db-cli auth close --defaults")
         .with_runbook("docs/users.md")

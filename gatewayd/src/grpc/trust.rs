@@ -9,8 +9,8 @@ use tonic::{Request, Response};
 
 #[tonic::async_trait]
 impl Trust for Handlers {
-    async fn status(&self, _request: Request<v1::TrustStatusRequest>) -> GrpcResult<v1::TrustStatus> {
-        Ok(Response::new(tamperlock::status(&self.router).await?))
+    async fn status(&self, request: Request<v1::TrustStatusRequest>) -> GrpcResult<v1::TrustStatus> {
+        self.redacted(&request, tamperlock::status(&self.router).await?).await
     }
 
     async fn checkpoint(&self, request: Request<v1::CheckpointRequest>) -> GrpcResult<v1::Checkpoint> {

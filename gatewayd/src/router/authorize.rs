@@ -428,7 +428,8 @@ impl Router {
             ))
             .with_remedy(
                 "Add the permissions that the client needs, such as --write PREFIX, and save the output as the \
-                 client's ~/.config/mareedb/credentials.toml. See docs/users.md for other clients.",
+                 client's ~/.config/mareedb/credentials.toml. Root on a node needs none, unless a proxy or a foreign \
+                 Host header is involved. See docs/users.md.",
             ),
             user => ApiError::new(ErrorCode::PermissionDenied, format!("{user} may not {action}")),
         };

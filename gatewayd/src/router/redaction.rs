@@ -1,7 +1,7 @@
 //! Removes from a status what its caller may not see. Findings and events never contain keys or users, so this covers
 //! only the fields that are made for them.
 //!
-//! **Invariant.** ACCESS-15: the `status` privilege reveals no key, user or client address.
+//! **Invariant.** ACCESS-15: the `status` privilege reveals no key, hash of data, user or client address.
 
 use super::Router;
 use crate::auth::{Caller, ReadConsistency, Requirement, Transport};
@@ -68,6 +68,7 @@ impl Redact for v1::BftStatus {
     fn redact(&mut self, visibility: Visibility) {
         if visibility == Visibility::Public {
             self.guards.clear();
+            self.block.clear();
             for change in self.pending.iter_mut().filter(|change| change.text.contains("guard")) {
                 change.text = "change a guard".into();
             }
@@ -78,11 +79,31 @@ impl Redact for v1::BftStatus {
 impl Redact for v1::Overview {
     fn redact(&mut self, visibility: Visibility) {
         self.votes.iter_mut().for_each(|bft| bft.redact(visibility));
+        self.chains.iter_mut().for_each(|chain| chain.redact(visibility));
         let partitions = self.partitions.iter_mut().flat_map(|all| &mut all.items);
         let boundaries = partitions.flat_map(|it| [&mut it.start, &mut it.end]);
         for boundary in boundaries.filter(|boundary| visibility < Visibility::Everything && !boundary.is_empty()) {
             *boundary = "…".into();
         }
+    }
+}
+
+/// A short value can be guessed from the hashes before and after its write.
+impl Redact for v1::Chain {
+    fn redact(&mut self, visibility: Visibility) {
+        if visibility == Visibility::Public {
+            self.root.clear();
+            self.seal.iter_mut().for_each(|seal| seal.root.clear());
+            for copy in &mut self.nodes {
+                (copy.root, copy.signed_head, copy.signed_seal) = Default::default();
+            }
+        }
+    }
+}
+
+impl Redact for v1::TrustStatus {
+    fn redact(&mut self, visibility: Visibility) {
+        self.groups.iter_mut().for_each(|chain| chain.redact(visibility));
     }
 }
 
@@ -98,6 +119,9 @@ impl Redact for v1::NodeStatusResponse {
     fn redact(&mut self, visibility: Visibility) {
         if let Some(security) = self.security.as_mut().filter(|_| visibility < Visibility::Everything) {
             security.plain_callers.clear();
+        }
+        if visibility == Visibility::Public {
+            self.groups.iter_mut().for_each(|replica| replica.digest.clear());
         }
     }
 }

@@ -148,6 +148,7 @@ async fn access_14_only_people_on_the_machine_are_local() {
     assert_eq!(services.map(|uid| curl(Some(uid), "kv/k", "a: b")), ["401"; 3], "ACCESS-14");
     assert_eq!([curl(person, "kv/k", "a: b"), curl(person, "auth", "a: b")], ["200", "401"], "ACCESS-14");
     run_as_root(node, "user revoke local --write=");
+    run_as_root(node, "auth close --defaults");
     assert_eq!(curl(person, "kv/k", "a: b"), "401", "ACCESS-14");
 }
 
@@ -173,6 +174,12 @@ async fn access_15_the_public_status_and_the_log_have_no_keys() {
         let response = crate::support::call(node, Method::GET, path, &VIA, b"").await;
         let text = String::from_utf8_lossy(&response.body);
         assert!(response.status == 200 && !text.contains("hidden") && !text.contains("anna"), "ACCESS-15: {text}");
+    }
+    for (path, pointer) in [("node", "/groups/1/digest"), ("tamperlock", "/groups/1/root"), ("cluster/overview", "/chains/1/root")] {
+        let has_hash = |document: &serde_json::Value| document.pointer(pointer).is_some_and(|it| it.as_str().is_some_and(|it| !it.is_empty()));
+        crate::support::await_json(node, &format!("/v1/{path}"), has_hash).await;
+        let public = crate::support::call(node, Method::GET, &format!("/v1/{path}"), &VIA, b"").await.json();
+        assert!(!has_hash(&public), "ACCESS-15: {public}");
     }
     let log = fs::read_to_string(&node.log).unwrap();
     assert!(log.contains("anna") && !log.contains("hidden"), "SEC-23: {log}");

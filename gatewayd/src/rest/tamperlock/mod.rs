@@ -45,9 +45,9 @@ fn required(params: &Params, name: &'static str) -> Result<u64, ApiError> {
     params.number(name)?.ok_or_else(missing)
 }
 
-pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+pub(super) async fn status(Context(app, caller): Context, params: Params) -> Result<Response, Failure> {
     params.finish()?;
-    Ok(json(&tamperlock::status(&app.router).await?))
+    Ok(json(&app.router.redacted(&caller, tamperlock::status(&app.router).await?).await))
 }
 
 /// Returns whether the client wants the checkpoint as JSON with the public keys, instead of as a bare signed note.

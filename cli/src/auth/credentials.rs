@@ -96,7 +96,9 @@ impl CredentialsArgs {
         let problem = match (self.format, &self.dir) {
             (Form::Toml | Form::Secret, Some(_)) => return Err(Failure::Usage("--dir needs --format etcd".into())),
             (Form::Etcd, _) if is_new && [etcd_read, etcd_write, roles, powers].iter().all(|it| it.is_empty()) => {
-                return Err(Failure::Usage("--read and --write do not cover etcd keys: use --etcd-read or --etcd-write".into()));
+                return Err(Failure::Usage(
+                    "--read and --write do not cover etcd keys: use --etcd-read or --etcd-write".into(),
+                ));
             }
             (Form::Etcd, _) if !has_etcd => "no node serves the etcd API: set etcd.enabled = true".to_owned(),
             (Form::Etcd, _) if policy.etcd.as_ref().is_some_and(|accounts| accounts.enabled) => {

@@ -100,7 +100,12 @@ pub(super) fn status(status: &v1::AuthStatus) -> String {
     }
     let member = |it: &v1::MemberAuth| {
         let number = if it.tls_mode.is_empty() { "no response".into() } else { it.number.to_string() };
-        [it.node.clone(), or_dash(if it.tls_mode == "off" { "automatic" } else { &it.tls_mode }), or_dash(&it.mode), number]
+        [
+            it.node.clone(),
+            or_dash(if it.tls_mode == "off" { "automatic" } else { &it.tls_mode }),
+            or_dash(&it.mode),
+            number,
+        ]
     };
     out += &format!("\n{}", table(["NODE", "TLS", "MODE", "CHANGES"], status.members.iter().map(member)));
     let caller = |it: &v1::AnonymousCaller| {

@@ -175,8 +175,12 @@ async fn access_15_the_public_status_and_the_log_have_no_keys() {
         let text = String::from_utf8_lossy(&response.body);
         assert!(response.status == 200 && !text.contains("hidden") && !text.contains("anna"), "ACCESS-15: {text}");
     }
-    for (path, pointer) in [("node", "/groups/1/digest"), ("tamperlock", "/groups/1/root"), ("cluster/overview", "/chains/1/root")] {
-        let has_hash = |document: &serde_json::Value| document.pointer(pointer).is_some_and(|it| it.as_str().is_some_and(|it| !it.is_empty()));
+    for (path, pointer) in
+        [("node", "/groups/1/digest"), ("tamperlock", "/groups/1/root"), ("cluster/overview", "/chains/1/root")]
+    {
+        let has_hash = |document: &serde_json::Value| {
+            document.pointer(pointer).is_some_and(|it| it.as_str().is_some_and(|it| !it.is_empty()))
+        };
         crate::support::await_json(node, &format!("/v1/{path}"), has_hash).await;
         let public = crate::support::call(node, Method::GET, &format!("/v1/{path}"), &VIA, b"").await.json();
         assert!(!has_hash(&public), "ACCESS-15: {public}");

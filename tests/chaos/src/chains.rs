@@ -52,7 +52,8 @@ impl Heads {
             Some(Head {
                 group: json_u64(&chain["group"])?,
                 size: json_u64(&chain["size"]).filter(|size| *size > 0)?,
-                root: chain["root"].as_str()?.to_owned(),
+                // A gatewayd that has yet to read the policy hides the root from other machines.
+                root: chain["root"].as_str().filter(|root| !root.is_empty())?.to_owned(),
             })
         }));
     }

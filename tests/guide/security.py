@@ -23,15 +23,16 @@ def check_stranger(walk, machine):
         return connection.getresponse()
 
     paths = json.load(request("GET", "/openapi.json"))["paths"]
-    is_rejected = {f"{method.upper()} {path}": request(method.upper(), re.sub("[{}]", "", path)).status == 401
+    is_rejected = {f"{method.upper()} {path}": request(method.upper(), re.sub("[{}]", "", path)).status in (401, 403)
                    for path, methods in paths.items() for method in methods if method != "parameters"}
     for name in glob.glob(f"{ROOT}/api/proto/mareedb/v1/*.proto"):
         with open(name) as file:
             services = re.findall(r"(?ms)^service (\w+) \{(.*?)^\}", file.read())
         for path in (f"/mareedb.v1.{service}/{rpc}" for service, body in services for rpc in re.findall(r"rpc (\w+)\(", body)):
+            # curl can lose a response that arrives before it has sent its body, so there is none.
             curl = ["curl", "-si", "-m", "10", "--noproxy", "*", "--http2-prior-knowledge", "-H", "content-type: application/grpc",
-                    "--data-binary", "@-", f"http://{machine.host}:7001{path}"]
-            is_rejected[path] = b"grpc-status: 16" in subprocess.run(curl, input=bytes(5), capture_output=True).stdout
+                    "-X", "POST", f"http://{machine.host}:7001{path}"]
+            is_rejected[path] = bool(re.search(rb"grpc-status: (7|16)\b", subprocess.run(curl, capture_output=True).stdout))
     served = [name for name, rejected in is_rejected.items() if not rejected and not PUBLIC.fullmatch(name)]
     print(f"{sum(is_rejected.values())} of {len(is_rejected)} operations were rejected; served without being public: {served}", flush=True)
     walk.differences += len(served)

@@ -93,7 +93,7 @@ async fn open_as(node: &Node, key: &NodeKey, start: RandomId, identity: NodeIden
     Peer::open_for(Purpose::Peer, stream, start, identity).await.unwrap()
 }
 
-/// A report has the key that the leader pins. This one has a drain instead, which the status shows at once.
+/// A report has the key that the leader pins. This one has a drain instead, which the console shows at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sec_21_a_stranger_cannot_report_for_a_member() {
     let testbed = healthy_three().await;
@@ -102,10 +102,10 @@ async fn sec_21_a_stranger_cannot_report_for_a_member() {
     let identity = NodeIdentity { addr: second.peer_addr(), ..non_member("stranger") };
     let mut stream = open_as(first, &STRANGER, start, identity).await;
     let report = Frame::Report(NodeReport { is_draining: true, ..NodeReport::default() }.encode());
-    for _ in 0..30 {
+    for _ in 0..500 {
         stream.send(&report).await;
-        let status = run_as_root(first, "cluster status");
-        assert!(!status.contains("drained"), "SEC-21: {status}");
+        let headline = first.get_json("/v1/cluster/overview").await.unwrap()["headline"].to_string();
+        assert!(!headline.contains("drained"), "SEC-21: {headline}");
     }
 }
 

@@ -75,6 +75,8 @@ test("outages keep their times when the leader is suspended", async (t) => {
   await outage([victim], 15_000);
   assertNear((await shownEvent(page, new RegExp(`^${victim.name} was down for (1\\d) s`))).number, 15, 3);
   await cluster.waitUntilHealthy();
+  // Outages that are less than a second apart are recorded as one.
+  await wait(3000);
   await outage([victim], 50_000);
   assertNear((await shownEvent(page, new RegExp(`^${victim.name} was down for ([45]\\d) s`))).number, 50, 3);
   await cluster.waitUntilHealthy();
